@@ -59,7 +59,7 @@ fn empty_response(code: StatusCode) -> Response<Body> {
 fn document_or_redirect(call: &Call, path: &[&str], document: &Document) -> Response<Body> {
     let hash = call.info.parameter("hash");
     if hash.is_empty() || hash == document.hash() {
-        return document.answer(call, JSON);
+        return document.to_response(call, JSON);
     }
     let mut response = empty_response(StatusCode::MOVED_PERMANENTLY);
     if let Ok(address) =
@@ -78,7 +78,7 @@ pub async fn handle(
 ) -> Result<Response<Body>, Status> {
     let served = Served::by(server);
     if let ["v3", path @ ..] = path_segments
-        && let Some(extension) = served.others.of_path(&path.join("/"))
+        && let Some(extension) = served.others.find_by_path(&path.join("/"))
     {
         return aggregation::openapi::document(server, call, extension).await;
     }
@@ -86,12 +86,12 @@ pub async fn handle(
         ["v2"] if prefers_protobuf(call) => {
             let build = |served: &Served| openapi::protobuf::encode(&build_v2(served));
             let document = server.documents.get(Name::OpenApiV2Protobuf, &served, build).await?;
-            return Ok(document.answer(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
+            return Ok(document.to_response(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
         }
         ["v2"] | ["v3", _, ..] if !accepts_json(call) => empty_response(StatusCode::NOT_ACCEPTABLE),
         ["v2"] => {
             let build = |served: &Served| build_v2(served).to_string().into_bytes();
-            server.documents.get(Name::OpenApiV2, &served, build).await?.answer(call, JSON)
+            server.documents.get(Name::OpenApiV2, &served, build).await?.to_response(call, JSON)
         }
         ["v3"] => tagged(call, JSON, index(server, &served).await?.to_string()),
         ["v3", "api", version] => document_or_redirect(

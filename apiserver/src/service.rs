@@ -170,7 +170,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     crate::metrics::admission::register(&mut metrics);
     crate::metrics::cel::register(&mut metrics);
     admission::register(&mut metrics);
-    aggregation::availability::count(&mut metrics);
+    aggregation::availability::register_metrics(&mut metrics);
     crate::metrics::features::register(&mut metrics);
     crate::metrics::store::register(&mut metrics);
     let request_metrics = Requests::register(&mut metrics);
@@ -206,7 +206,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             started: Timestamp::now(),
             shutdown,
             watches: Arc::default(),
-            aggregator: Aggregator::begin(),
+            aggregator: Aggregator::with_built_in_apis(),
             documents: Documents::default(),
             resource_metrics: collector,
             health_checks: CheckCounts::default(),

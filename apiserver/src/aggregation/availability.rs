@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Aggregator, Backend, Documents, Extension, Remote, Table,
-    check::{self, Verdict},
+    check::{self, Availability},
     documents, register,
 };
 use crate::{
@@ -39,50 +39,50 @@ use crate::{
 };
 
 /// Probe interval for an available backend.
-const PERIOD: Duration = Duration::from_secs(30);
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after failed probes.
-const RETRY_BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), PERIOD);
+const RETRY_BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), PROBE_INTERVAL);
 /// Debounce delay for changes to Services and endpoints.
-const SETTLE: Duration = Duration::from_millis(50);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 
 /// Transitions to unavailable, by APIService name and reason.
-static LOST: LazyLock<Family<Vec<(&'static str, String)>, Counter>> =
+static UNAVAILABLE_TOTAL: LazyLock<Family<Vec<(&'static str, String)>, Counter>> =
     LazyLock::new(Family::default);
 
 /// Registers the availability metrics.
-pub fn count(registry: &mut Registry) {
+pub fn register_metrics(registry: &mut Registry) {
     registry.register(
         "aggregator_unavailable_apiservice",
         "Times an APIService became unavailable",
-        LOST.clone(),
+        UNAVAILABLE_TOTAL.clone(),
     );
 }
 
 /// Probe state of one aggregated API server.
-struct Watched {
+struct ProbeState {
     spec: Value,
     target: Result<Target, ConfigError>,
     tls: Result<Arc<ClientConfig>, ConfigError>,
     /// The Service or endpoint problem found by the last check, if any.
-    obstacle: Option<Verdict>,
+    service_failure: Option<Availability>,
     documents: Arc<Documents>,
     /// Whether a probe from this server has succeeded. Another server may set `Available` earlier,
     /// but requests must not be proxied until local discovery lists the backend's resources.
-    is_reached: bool,
-    due: Instant,
+    has_been_reached: bool,
+    next_probe_at: Instant,
     failures: u32,
     is_probing: bool,
 }
 
 /// The result of one probe.
-struct CheckResult {
+struct ProbeResult {
     name: String,
     spec: Value,
-    verdict: Verdict,
+    availability: Availability,
     documents: Option<Documents>,
 }
 
-impl Watched {
+impl ProbeState {
     fn new(
         spec: Value,
         target: Result<Target, ConfigError>,
@@ -98,40 +98,46 @@ impl Watched {
             spec,
             target,
             tls,
-            obstacle: None,
+            service_failure: None,
             documents,
-            is_reached: false,
-            due: now,
+            has_been_reached: false,
+            next_probe_at: now,
             failures: 0,
             is_probing: false,
         }
     }
 
     /// Carries state over from the previous spec, since most spec changes affect only priority.
-    fn after(self, before: Option<Self>) -> Self {
-        match before {
-            Some(before) => {
-                Self { documents: before.documents, is_reached: before.is_reached, ..self }
-            }
+    fn carry_over(self, previous: Option<Self>) -> Self {
+        match previous {
+            Some(previous) => Self {
+                documents: previous.documents,
+                has_been_reached: previous.has_been_reached,
+                ..self
+            },
             None => self,
         }
     }
 
-    fn record_result(&mut self, looked: CheckResult, now: Instant) {
+    fn record_result(&mut self, result: ProbeResult, now: Instant) {
         self.is_probing = false;
-        if self.is_reached && self.failures == 0 && !looked.verdict.is_available {
-            LOST.get_or_create(&vec![
-                ("name", looked.name.clone()),
-                ("reason", looked.verdict.reason.to_owned()),
-            ])
-            .inc();
+        if self.has_been_reached && self.failures == 0 && !result.availability.is_available {
+            UNAVAILABLE_TOTAL
+                .get_or_create(&vec![
+                    ("name", result.name.clone()),
+                    ("reason", result.availability.reason.to_owned()),
+                ])
+                .inc();
         }
-        self.is_reached |= looked.verdict.is_available;
-        self.failures = if looked.verdict.is_available { 0 } else { self.failures + 1 };
-        let wait =
-            if self.failures == 0 { PERIOD } else { RETRY_BACKOFF.delay_after(self.failures) };
-        self.due = now + wait.mul_f64(rand::random_range(0.8..1.2));
-        match looked.documents {
+        self.has_been_reached |= result.availability.is_available;
+        self.failures = if result.availability.is_available { 0 } else { self.failures + 1 };
+        let delay = if self.failures == 0 {
+            PROBE_INTERVAL
+        } else {
+            RETRY_BACKOFF.delay_after(self.failures)
+        };
+        self.next_probe_at = now + delay.mul_f64(rand::random_range(0.8..1.2));
+        match result.documents {
             Some(documents) if documents != *self.documents => self.documents = Arc::new(documents),
             Some(_) => {}
             None if self.documents.is_current => {
@@ -143,12 +149,12 @@ impl Watched {
     }
 }
 
-fn obstacle(storage: &Storage, target: &Target) -> Option<Verdict> {
+fn check_cached_service(storage: &Storage, target: &Target) -> Option<Availability> {
     let (namespace, name) = target.service.as_ref()?;
     let service = registry::of(&SERVICES)
         .and_then(|services| storage.get_cached(services, namespace, name).ok());
     let service = service.map(|service| service.encoded.value());
-    check::obstacle(target, service.as_ref(), &outbound::slices(storage, namespace, name))
+    check::check_service(target, service.as_ref(), &outbound::slices(storage, namespace, name))
 }
 
 async fn probe(
@@ -157,31 +163,34 @@ async fn probe(
     spec: Value,
     target: Target,
     tls: Result<Arc<ClientConfig>, ConfigError>,
-    before: Arc<Documents>,
-) -> CheckResult {
+    previous: Arc<Documents>,
+) -> ProbeResult {
     let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
     let group = text("group");
     let version = text("version");
     let path = format!("apis/{group}/{version}");
-    let reached = async {
-        if let Some(obstacle) = obstacle(&storage, &target) {
-            return Err(obstacle);
+    let attempt = async {
+        if let Some(service_failure) = check_cached_service(&storage, &target) {
+            return Err(service_failure);
         }
-        let tls = tls.map_err(|error| Verdict::discovery_failed(&error.into()))?;
+        let tls = tls.map_err(|error| Availability::discovery_failed(&error.into()))?;
         let addresses = outbound::addresses(&storage, &target)
             .await
-            .map_err(|error| Verdict::discovery_failed(&error))?;
-        let (address, list) = check::reach(&addresses, &target, &tls, &path).await?;
-        Ok(documents::read(&address, &target, &tls, (&group, &version), &list, &before).await)
+            .map_err(|error| Availability::discovery_failed(&error))?;
+        let (address, list) = check::fetch_discovery(&addresses, &target, &tls, &path).await?;
+        Ok(documents::fetch_all(&address, &target, &tls, (&group, &version), &list, &previous)
+            .await)
     };
-    let (verdict, documents) = match reached.await {
-        Ok(documents) => (Verdict::passed(), Some(documents)),
-        Err(verdict) => (verdict, None),
+    let (availability, documents) = match attempt.await {
+        Ok(documents) => (Availability::passed(), Some(documents)),
+        Err(availability) => (availability, None),
     };
-    if let Err(error) = register::set_availability(&storage, &name, Some(&spec), &verdict).await {
+    if let Err(error) =
+        register::set_availability(&storage, &name, Some(&spec), &availability).await
+    {
         tracing::debug!(name, %error, "cannot update the APIService condition");
     }
-    CheckResult { name, spec, verdict, documents }
+    ProbeResult { name, spec, availability, documents }
 }
 
 fn is_available(object: &Value) -> bool {
@@ -191,30 +200,32 @@ fn is_available(object: &Value) -> bool {
 
 /// Builds the table from the remote APIServices, plus the built-in metrics API unless an APIService
 /// overrides it.
-fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>) -> Table {
+fn build_table(services: &BTreeMap<String, Value>, states: &HashMap<String, ProbeState>) -> Table {
     let remote = services.iter().filter_map(|(name, object)| {
-        let known = watched.get(name)?;
+        let state = states.get(name)?;
         let spec = &object["spec"];
-        let number = |field: &str| spec[field].as_i64().unwrap_or_default();
+        let integer = |field: &str| spec[field].as_i64().unwrap_or_default();
         let remote = Remote {
-            target: known.target.clone().ok()?,
-            tls: known.tls.clone(),
-            is_available: known.is_reached && is_available(object),
+            target: state.target.clone().ok()?,
+            tls: state.tls.clone(),
+            is_available: state.has_been_reached && is_available(object),
         };
-        let priority: Priority = (number("groupPriorityMinimum"), number("versionPriority"));
+        let priority: Priority = (integer("groupPriorityMinimum"), integer("versionPriority"));
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
         let group = text("group");
         let version = text("version");
         // An APIService cannot take over the core group or `apiregistration.k8s.io`.
-        let may_be = !group.is_empty() && group != API_SERVICES.group;
+        let is_allowed = !group.is_empty() && group != API_SERVICES.group;
         let backend = Backend::Remote(Arc::new(remote));
-        let documents = Arc::clone(&known.documents);
-        may_be.then_some(Extension { group, version, priority, backend, documents })
+        let documents = Arc::clone(&state.documents);
+        is_allowed.then_some(Extension { group, version, priority, backend, documents })
     });
     let mut extensions: Vec<Extension> = remote.collect();
-    let own = resource_metrics::extension();
-    if extensions.iter().all(|one| (&one.group, &one.version) != (&own.group, &own.version)) {
-        extensions.push(own);
+    let built_in = resource_metrics::extension();
+    if extensions.iter().all(|extension| {
+        (&extension.group, &extension.version) != (&built_in.group, &built_in.version)
+    }) {
+        extensions.push(built_in);
     }
     Table::new(extensions)
 }
@@ -222,8 +233,8 @@ fn table(services: &BTreeMap<String, Value>, watched: &HashMap<String, Watched>)
 impl Aggregator {
     /// Creates the initial aggregator, with only the built-in metrics API.
     #[must_use]
-    pub fn begin() -> Self {
-        Self::new(table(&BTreeMap::new(), &HashMap::new()))
+    pub fn with_built_in_apis() -> Self {
+        Self::new(build_table(&BTreeMap::new(), &HashMap::new()))
     }
 }
 
@@ -238,7 +249,7 @@ fn remote_services(cache: &ResourceCache) -> BTreeMap<String, Value> {
 struct Backends {
     /// APIService objects by name.
     objects: BTreeMap<String, Value>,
-    watched: HashMap<String, Watched>,
+    states: HashMap<String, ProbeState>,
     /// Whether the table must be rebuilt.
     is_stale: bool,
 }
@@ -251,20 +262,22 @@ impl Backends {
         identity: Option<&Arc<dyn ResolvesClientCert>>,
         now: Instant,
     ) {
-        self.watched.retain(|name, _| objects.contains_key(name));
+        self.states.retain(|name, _| objects.contains_key(name));
         for (name, object) in &objects {
             let spec = &object["spec"];
-            if self.watched.get(name).is_none_or(|known| known.spec != *spec)
-                && let Some(target) = Target::of_api_service(object)
+            if self.states.get(name).is_none_or(|state| state.spec != *spec)
+                && let Some(target) = Target::from_api_service(object)
             {
-                let known = Watched::new(spec.clone(), target, identity.cloned(), now);
-                let before = self.watched.remove(name);
-                self.watched.insert(name.clone(), known.after(before));
+                let state = ProbeState::new(spec.clone(), target, identity.cloned(), now);
+                let previous = self.states.remove(name);
+                self.states.insert(name.clone(), state.carry_over(previous));
             }
-            if let Some(known) =
-                self.watched.get_mut(name).filter(|known| !known.is_reached && is_available(object))
+            if let Some(state) = self
+                .states
+                .get_mut(name)
+                .filter(|state| !state.has_been_reached && is_available(object))
             {
-                known.due = now;
+                state.next_probe_at = now;
             }
         }
         self.objects = objects;
@@ -274,11 +287,12 @@ impl Backends {
     /// Schedules an immediate probe for each backend whose Service or endpoint check has a
     /// different result.
     fn recheck_endpoints(&mut self, storage: &Storage, now: Instant) {
-        for known in self.watched.values_mut() {
-            let found = known.target.as_ref().ok().and_then(|target| obstacle(storage, target));
-            if found != known.obstacle {
-                known.obstacle = found;
-                known.due = now;
+        for state in self.states.values_mut() {
+            let failure =
+                state.target.as_ref().ok().and_then(|target| check_cached_service(storage, target));
+            if failure != state.service_failure {
+                state.service_failure = failure;
+                state.next_probe_at = now;
             }
         }
     }
@@ -287,41 +301,43 @@ impl Backends {
     fn start_due_probes(
         &mut self,
         storage: &Storage,
-        looks: &mut JoinSet<CheckResult>,
+        probes: &mut JoinSet<ProbeResult>,
         now: Instant,
     ) {
-        for (name, known) in
-            self.watched.iter_mut().filter(|(_, known)| known.due <= now && !known.is_probing)
+        for (name, state) in self
+            .states
+            .iter_mut()
+            .filter(|(_, state)| state.next_probe_at <= now && !state.is_probing)
         {
-            let Ok(target) = known.target.clone() else { continue };
-            known.is_probing = true;
-            let tls = known.tls.clone();
-            let before = Arc::clone(&known.documents);
-            looks.spawn(probe(
+            let Ok(target) = state.target.clone() else { continue };
+            state.is_probing = true;
+            let tls = state.tls.clone();
+            let previous = Arc::clone(&state.documents);
+            probes.spawn(probe(
                 storage.clone(),
                 name.clone(),
-                known.spec.clone(),
+                state.spec.clone(),
                 target,
                 tls,
-                before,
+                previous,
             ));
         }
     }
 
     /// The time of the next probe.
-    fn due(&self) -> Option<Instant> {
-        self.watched
+    fn next_probe_at(&self) -> Option<Instant> {
+        self.states
             .values()
-            .filter(|known| !known.is_probing && known.target.is_ok())
-            .map(|known| known.due)
+            .filter(|state| !state.is_probing && state.target.is_ok())
+            .map(|state| state.next_probe_at)
             .min()
     }
 
-    fn learn(&mut self, looked: CheckResult) {
-        if let Some(known) =
-            self.watched.get_mut(&looked.name).filter(|known| known.spec == looked.spec)
+    fn record_result(&mut self, result: ProbeResult) {
+        if let Some(state) =
+            self.states.get_mut(&result.name).filter(|state| state.spec == result.spec)
         {
-            known.record_result(looked, Instant::now());
+            state.record_result(result, Instant::now());
             self.is_stale = true;
         }
     }
@@ -332,40 +348,45 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let server = handle.server();
     let storage = &server.storage;
     let cache_of = |key| registry::of(key).and_then(|resource| storage.caches.of(resource));
-    let [Some(services), Some(targets), Some(slices)] =
+    let [Some(api_services), Some(service_cache), Some(slices)] =
         [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of)
     else {
         return;
     };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, SERVICES, ENDPOINT_SLICES]);
-    let mut known = Backends::default();
-    let mut looks = JoinSet::new();
-    let mut seen = None;
-    let mut seen_targets = None;
+    let mut backends = Backends::default();
+    let mut probes = JoinSet::new();
+    let mut synced_version = None;
+    let mut synced_endpoint_versions = None;
     loop {
         let now = Instant::now();
-        let changes = services.version();
-        if seen.replace(changes) != Some(changes) {
-            known.sync(remote_services(&services), server.options.trust.identity.as_ref(), now);
+        let version = api_services.version();
+        if synced_version.replace(version) != Some(version) {
+            backends.sync(
+                remote_services(&api_services),
+                server.options.trust.identity.as_ref(),
+                now,
+            );
         }
-        let changes = (targets.version(), slices.version());
-        if !known.watched.is_empty() && seen_targets.replace(changes) != Some(changes) {
-            known.recheck_endpoints(storage, now);
+        let version = (service_cache.version(), slices.version());
+        if !backends.states.is_empty() && synced_endpoint_versions.replace(version) != Some(version)
+        {
+            backends.recheck_endpoints(storage, now);
         }
-        if std::mem::take(&mut known.is_stale) {
-            server.aggregator.set(table(&known.objects, &known.watched));
+        if std::mem::take(&mut backends.is_stale) {
+            server.aggregator.set(build_table(&backends.objects, &backends.states));
         }
-        known.start_due_probes(storage, &mut looks, now);
-        let due = known.due();
+        backends.start_due_probes(storage, &mut probes, now);
+        let next_probe_at = backends.next_probe_at();
         tokio::select! {
             () = cancel.cancelled() => return,
             () = updates.changed() => {
-                if !known.watched.is_empty() {
-                    tokio::time::sleep(SETTLE).await;
+                if !backends.states.is_empty() {
+                    tokio::time::sleep(DEBOUNCE_DELAY).await;
                 }
             }
-            Some(Ok(looked)) = looks.join_next(), if !looks.is_empty() => known.learn(looked),
-            () = tokio::time::sleep_until(due.unwrap_or(now + PERIOD)), if due.is_some() => {}
+            Some(Ok(result)) = probes.join_next(), if !probes.is_empty() => backends.record_result(result),
+            () = tokio::time::sleep_until(next_probe_at.unwrap_or(now + PROBE_INTERVAL)), if next_probe_at.is_some() => {}
         }
     }
 }
@@ -385,7 +406,7 @@ mod tests {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
         let name = "v1.example.com";
-        let behind = |service: &str| {
+        let api_service = |service: &str| {
             json!({
                 "metadata": { "name": name },
                 "spec": {
@@ -398,20 +419,23 @@ mod tests {
                 },
             })
         };
-        let all = API_SERVICES.path("", "");
-        let own = API_SERVICES.path("", name);
-        let (code, body) = testing::call(&handle, &user, Method::POST, &all, &behind("new")).await;
+        let collection_path = API_SERVICES.path("", "");
+        let built_in = API_SERVICES.path("", name);
+        let (code, body) =
+            testing::call(&handle, &user, Method::POST, &collection_path, &api_service("new"))
+                .await;
         assert_eq!(code, 201, "{body}");
         let reported = async || {
-            let (_, found) = testing::call(&handle, &user, Method::GET, &own, &Value::Null).await;
+            let (_, found) =
+                testing::call(&handle, &user, Method::GET, &built_in, &Value::Null).await;
             found["status"]["conditions"][0]["message"].clone()
         };
-        let before =
+        let previous =
             testing::eventually(async || Some(reported().await).filter(Value::is_string)).await;
-        let earlier = behind("old");
-        let target = Target::of_api_service(&earlier).unwrap().unwrap();
+        let outdated = api_service("old");
+        let target = Target::from_api_service(&outdated).unwrap().unwrap();
         let storage = handle.server().storage.clone();
-        let spec = earlier["spec"].clone();
+        let spec = outdated["spec"].clone();
         probe(
             storage,
             name.to_owned(),
@@ -421,7 +445,7 @@ mod tests {
             Arc::default(),
         )
         .await;
-        assert_eq!(reported().await, before);
+        assert_eq!(reported().await, previous);
     }
 
     #[test]
@@ -432,33 +456,44 @@ mod tests {
             "service": { "namespace": "n", "name": "s" },
             "insecureSkipTLSVerify": true,
         });
-        let found_by_another = json!({
+        let available_elsewhere = json!({
             "spec": spec,
             "status": { "conditions": [{ "type": "Available", "status": "True" }] },
         });
         let now = Instant::now();
-        let target = Target::of_api_service(&found_by_another).unwrap();
-        let services = BTreeMap::from([("v1.g".to_owned(), found_by_another)]);
-        let mut watched =
-            HashMap::from([("v1.g".to_owned(), Watched::new(spec.clone(), target, None, now))]);
-        let is_open = |watched: &HashMap<String, Watched>| {
-            let table = table(&services, watched);
-            table.find("g", "v1").is_some_and(
-                |one| matches!(&one.backend, Backend::Remote(remote) if remote.is_available),
-            )
+        let target = Target::from_api_service(&available_elsewhere).unwrap();
+        let services = BTreeMap::from([("v1.g".to_owned(), available_elsewhere)]);
+        let mut states =
+            HashMap::from([("v1.g".to_owned(), ProbeState::new(spec.clone(), target, None, now))]);
+        let is_proxied = |states: &HashMap<String, ProbeState>| {
+            let table = build_table(&services, states);
+            table.find("g", "v1").is_some_and(|extension| {
+                matches!(
+                    &extension.backend,
+                    Backend::Remote(remote) if remote.is_available,
+                )
+            })
         };
-        assert!(!is_open(&watched), "the backend is not proxied before this server has probed it");
-        let documents = Some(Documents { is_current: true, ..Documents::default() });
-        let looked =
-            CheckResult { name: "v1.g".to_owned(), spec, verdict: Verdict::passed(), documents };
-        if let Some(known) = watched.get_mut("v1.g") {
-            known.record_result(looked, now);
-        }
-        assert!(is_open(&watched));
-        let again = Watched::new(json!({}), Err(ConfigError::CaBundleNotBase64), None, now)
-            .after(watched.remove("v1.g"));
         assert!(
-            again.is_reached && again.documents.is_current,
+            !is_proxied(&states),
+            "the backend is not proxied before this server has probed it"
+        );
+        let documents = Some(Documents { is_current: true, ..Documents::default() });
+        let result = ProbeResult {
+            name: "v1.g".to_owned(),
+            spec,
+            availability: Availability::passed(),
+            documents,
+        };
+        if let Some(state) = states.get_mut("v1.g") {
+            state.record_result(result, now);
+        }
+        assert!(is_proxied(&states));
+        let respecified =
+            ProbeState::new(json!({}), Err(ConfigError::CaBundleNotBase64), None, now)
+                .carry_over(states.remove("v1.g"));
+        assert!(
+            respecified.has_been_reached && respecified.documents.is_current,
             "a spec change preserves the probe state and documents"
         );
     }

@@ -25,23 +25,23 @@ impl Table {
 pub fn group_list(mut document: Value, table: &Table) -> Value {
     if let Some(groups) = document["groups"].as_array_mut() {
         let name = |group: &Value| group["name"].as_str().unwrap_or_default().to_owned();
-        add(groups, table, name, |name| json!({ "name": name }), legacy_version);
+        add_extensions(groups, table, name, |name| json!({ "name": name }), legacy_version);
         for group in groups.iter_mut() {
             group["preferredVersion"] = group["versions"][0].clone();
         }
-        sort(groups, table, name, |group, version| format!("{version}.{group}"));
+        sort_groups(groups, table, name, |group, version| format!("{version}.{group}"));
     }
     document
 }
 
-/// Builds the `/apis/GROUP` document by adding the group's aggregated versions to `own`, its local
-/// document.
+/// Builds the `/apis/GROUP` document by adding the group's aggregated versions to `local`, its
+/// local document.
 #[must_use]
-pub fn group(own: Option<Value>, name: &str, table: &Table) -> Option<Value> {
+pub fn group(local: Option<Value>, name: &str, table: &Table) -> Option<Value> {
     if table.extensions.iter().all(|extension| extension.group != name) {
-        return own;
+        return local;
     }
-    let list = group_list(json!({ "groups": own.into_iter().collect::<Vec<_>>() }), table);
+    let list = group_list(json!({ "groups": local.into_iter().collect::<Vec<_>>() }), table);
     let mut found = list["groups"].as_array()?.iter().find(|group| group["name"] == name)?.clone();
     found["kind"] = "APIGroup".into();
     found["apiVersion"] = "v1".into();
@@ -55,8 +55,14 @@ pub fn aggregated(mut document: Value, table: &Table) -> Value {
     if let Some(items) = items.filter(|_| !table.extensions.is_empty()) {
         let name =
             |group: &Value| group["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        add(items, table, name, |name| json!({ "metadata": { "name": name } }), aggregated_version);
-        sort(items, table, name, |group, _| group.to_owned());
+        add_extensions(
+            items,
+            table,
+            name,
+            |name| json!({ "metadata": { "name": name } }),
+            aggregated_version,
+        );
+        sort_groups(items, table, name, |group, _| group.to_owned());
     }
     document
 }
@@ -78,17 +84,17 @@ fn aggregated_version(extension: &Extension) -> Value {
     entry
 }
 
-fn add(
+fn add_extensions(
     groups: &mut Vec<Value>,
     table: &Table,
     name: impl Fn(&Value) -> String,
-    make: impl Fn(&str) -> Value,
+    new_group: impl Fn(&str) -> Value,
     version: impl Fn(&Extension) -> Value,
 ) {
     for extension in &table.extensions {
         let position =
             groups.iter().position(|group| name(group) == extension.group).unwrap_or_else(|| {
-                groups.push(make(&extension.group));
+                groups.push(new_group(&extension.group));
                 groups.len() - 1
             });
         let Some(group) = groups.get_mut(position) else { continue };
@@ -96,30 +102,30 @@ fn add(
             group["versions"] = json!([]);
         }
         let Some(versions) = group["versions"].as_array_mut() else { continue };
-        versions.retain(|known| known["version"] != extension.version);
+        versions.retain(|entry| entry["version"] != extension.version);
         versions.push(version(extension));
-        versions.sort_by_cached_key(|known| {
-            let version = known["version"].as_str().unwrap_or_default();
+        versions.sort_by_cached_key(|entry| {
+            let version = entry["version"].as_str().unwrap_or_default();
             (Reverse(table.priority_of(&extension.group, version).1), versions::rank(version))
         });
     }
 }
 
 /// Sorts groups by the highest priority of their versions, then by `label(group, version)`.
-fn sort(
+fn sort_groups(
     groups: &mut [Value],
     table: &Table,
     name: impl Fn(&Value) -> String,
-    label: impl Fn(&str, &str) -> String,
+    tie_breaker: impl Fn(&str, &str) -> String,
 ) {
     groups.sort_by_cached_key(|group| {
         let group_name = name(group);
         let versions = group["versions"].as_array().into_iter().flatten();
-        let of = |known: &Value| {
-            let version = known["version"].as_str().unwrap_or_default();
-            (Reverse(table.priority_of(&group_name, version).0), label(&group_name, version))
+        let sort_key = |entry: &Value| {
+            let version = entry["version"].as_str().unwrap_or_default();
+            (Reverse(table.priority_of(&group_name, version).0), tie_breaker(&group_name, version))
         };
-        versions.map(of).min()
+        versions.map(sort_key).min()
     });
 }
 
@@ -164,14 +170,14 @@ mod tests {
     #[test]
     fn local_groups_keep_their_order() {
         let served = registry::with_custom(&[]);
-        let own = discovery::api_group_list(&served);
+        let local = discovery::api_group_list(&served);
         let table =
             Table::new(vec![extension("wardle.example.com", "v1alpha1", (2000, 200), None)]);
-        let all = group_list(own.clone(), &table);
-        let own = names(&own, "groups", "/name");
-        let mut all = names(&all, "groups", "/name");
-        assert_eq!(all.pop().unwrap(), "wardle.example.com");
-        assert_eq!(all, own);
+        let merged = group_list(local.clone(), &table);
+        let local = names(&local, "groups", "/name");
+        let mut merged = names(&merged, "groups", "/name");
+        assert_eq!(merged.pop().unwrap(), "wardle.example.com");
+        assert_eq!(merged, local);
     }
 
     #[test]
@@ -182,9 +188,9 @@ mod tests {
                 "versions": [{ "version": version }],
             })
         };
-        let own = json!({ "groups": [group("a.example", "v1beta1"), group("b.example", "v1")] });
+        let local = json!({ "groups": [group("a.example", "v1beta1"), group("b.example", "v1")] });
         assert_eq!(
-            names(&group_list(own, &Table::default()), "groups", "/name"),
+            names(&group_list(local, &Table::default()), "groups", "/name"),
             ["b.example", "a.example"]
         );
         let group = |name: &str, version: &str| {
@@ -193,10 +199,10 @@ mod tests {
                 "versions": [{ "version": version }],
             })
         };
-        let own = json!({ "items": [group("a.example", "v1beta1"), group("b.example", "v1")] });
+        let local = json!({ "items": [group("a.example", "v1beta1"), group("b.example", "v1")] });
         let table = Table::new(vec![extension("c.example", "v1", (1000, 100), None)]);
         assert_eq!(
-            names(&aggregated(own, &table), "items", "/metadata/name"),
+            names(&aggregated(local, &table), "items", "/metadata/name"),
             ["a.example", "b.example", "c.example"]
         );
     }
@@ -212,8 +218,8 @@ mod tests {
             extension("first.example", "v1", (19_000, 1), None),
         ]);
         let served = registry::with_custom(&[]);
-        let all = group_list(discovery::api_group_list(&served), &table);
-        let found = names(&all, "groups", "/name");
+        let merged = group_list(discovery::api_group_list(&served), &table);
+        let found = names(&merged, "groups", "/name");
         assert_eq!(
             (found[0].as_str(), found[1].as_str(), found[2].as_str()),
             ("apiregistration.k8s.io", "first.example", "apps")
@@ -224,8 +230,8 @@ mod tests {
             (&batch["preferredVersion"]["version"], &batch["kind"]),
             (&json!("v9"), &json!("APIGroup"))
         );
-        let all = aggregated(discovery::aggregated(&served, false, "v2"), &table);
-        let last = all["items"].as_array().unwrap().last().unwrap();
+        let merged = aggregated(discovery::aggregated(&served, false, "v2"), &table);
+        let last = merged["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0], json!({ "version": "v1", "freshness": "Stale" }));
         assert_eq!(
             last["versions"][1],

@@ -11,61 +11,66 @@ use super::{Documents, check};
 use crate::outbound::Target;
 
 /// `Accept` header for aggregated discovery.
-const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,\
-                          application/json;g=apidiscovery.k8s.io;v=v2beta1;\
-                          as=APIGroupDiscoveryList";
+const ACCEPT_AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;\
+                                 as=APIGroupDiscoveryList,application/json;g=apidiscovery.k8s.io;\
+                                 v=v2beta1;as=APIGroupDiscoveryList";
 
 /// Fetches a group version's documents from a reachable address. `list` is its APIResourceList.
-pub async fn read(
+pub async fn fetch_all(
     address: &str,
     target: &Target,
     tls: &Arc<ClientConfig>,
     (group, version): (&str, &str),
     list: &Bytes,
-    before: &Documents,
+    previous: &Documents,
 ) -> Documents {
-    let ask = async |path: &str, accept: &str| {
-        let answer = check::fetch(address, target, Arc::clone(tls), path, accept).await.ok()?;
-        (answer.code == 200).then_some(answer)
+    let get = async |path: &str, accept: &str| {
+        let response = check::fetch(address, target, Arc::clone(tls), path, accept).await.ok()?;
+        (response.code == 200).then_some(response)
     };
     let (aggregated, v3, v2) = tokio::join!(
-        ask("/apis", AGGREGATED),
-        ask("/openapi/v3", "application/json"),
-        ask("/openapi/v2", "application/json"),
+        get("/apis", ACCEPT_AGGREGATED),
+        get("/openapi/v3", "application/json"),
+        get("/openapi/v2", "application/json"),
     );
     let parse = |body: &Bytes| serde_json::from_slice::<Value>(body).ok();
-    let is_aggregated = |answer: &crate::outbound::Answer| {
-        let media =
-            answer.headers.get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        media.is_some_and(|media| media.contains("as=APIGroupDiscoveryList"))
+    let is_aggregated = |response: &crate::outbound::BufferedResponse| {
+        let media_type =
+            response.headers.get(http::header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        media_type.is_some_and(|media_type| media_type.contains("as=APIGroupDiscoveryList"))
     };
-    let aggregated = aggregated.filter(is_aggregated).and_then(|answer| parse(&answer.body));
+    let aggregated = aggregated.filter(is_aggregated).and_then(|response| parse(&response.body));
     let resources = aggregated
-        .and_then(|document| of_aggregated(&document, group, version))
-        .or_else(|| parse(list).map(|document| of_legacy(&document)));
+        .and_then(|document| resources_from_aggregated(&document, group, version))
+        .or_else(|| parse(list).map(|document| resources_from_legacy(&document)));
     let path = format!("apis/{group}/{version}");
     Documents {
         is_current: resources.is_some(),
-        resources: resources.or_else(|| before.resources.clone()),
+        resources: resources.or_else(|| previous.resources.clone()),
         openapi_v2: v2
-            .and_then(|answer| parse(&answer.body))
-            .map(|document| part_of_v2(&document, &path)),
-        openapi_v3: v3.and_then(|answer| parse(&answer.body)).and_then(|index| {
+            .and_then(|response| parse(&response.body))
+            .map(|document| extract_openapi_v2(&document, &path)),
+        openapi_v3: v3.and_then(|response| parse(&response.body)).and_then(|index| {
             index["paths"][&path]["serverRelativeURL"].as_str().map(str::to_owned)
         }),
     }
 }
 
 /// The resources of a group version in an aggregated document.
-fn of_aggregated(document: &Value, group: &str, version: &str) -> Option<Value> {
+fn resources_from_aggregated(document: &Value, group: &str, version: &str) -> Option<Value> {
     let groups = document["items"].as_array()?;
-    let own = groups.iter().find(|one| one["metadata"]["name"] == group)?;
-    let own = own["versions"].as_array()?.iter().find(|one| one["version"] == version)?;
-    let mut resources = own["resources"].as_array().cloned().unwrap_or_default();
+    let entry = groups.iter().find(|candidate| candidate["metadata"]["name"] == group)?;
+    let entry =
+        entry["versions"].as_array()?.iter().find(|candidate| candidate["version"] == version)?;
+    let mut resources = entry["resources"].as_array().cloned().unwrap_or_default();
     resources.retain(Value::is_object);
     for resource in &mut resources {
-        complete(resource);
-        resource["subresources"].as_array_mut().into_iter().flatten().for_each(complete);
+        default_response_kind(resource);
+        resource["subresources"]
+            .as_array_mut()
+            .into_iter()
+            .flatten()
+            .for_each(default_response_kind);
         if resource["subresources"].is_null() {
             resource.as_object_mut().map(|members| members.remove("subresources"));
         }
@@ -74,14 +79,14 @@ fn of_aggregated(document: &Value, group: &str, version: &str) -> Option<Value> 
 }
 
 /// Fills in an empty `responseKind`; some clients fail if it is missing.
-fn complete(entry: &mut Value) {
+fn default_response_kind(entry: &mut Value) {
     if entry.is_object() && !entry["responseKind"].is_object() {
         entry["responseKind"] = json!({ "group": "", "version": "", "kind": "" });
     }
 }
 
 /// Converts an APIResourceList to the aggregated form, nesting subresources under their resource.
-fn of_legacy(document: &Value) -> Value {
+fn resources_from_legacy(document: &Value) -> Value {
     let mut resources: Vec<Value> = Vec::new();
     let entries = document["resources"].as_array().into_iter().flatten();
     for entry in entries {
@@ -93,30 +98,32 @@ fn of_legacy(document: &Value) -> Value {
         });
         let verbs = entry["verbs"].clone();
         let scope = if entry["namespaced"] == true { "Namespaced" } else { "Cluster" };
-        let Some((resource, part)) = name.split_once('/') else {
-            let mut own = json!({
+        let Some((resource, subresource)) = name.split_once('/') else {
+            let mut converted = json!({
                 "resource": name,
                 "responseKind": kind,
                 "scope": scope,
                 "singularResource": entry["singularName"],
                 "verbs": verbs,
             });
-            for words in ["shortNames", "categories"] {
-                if entry[words].is_array() {
-                    own[words] = entry[words].clone();
+            for field in ["shortNames", "categories"] {
+                if entry[field].is_array() {
+                    converted[field] = entry[field].clone();
                 }
             }
-            resources.push(own);
+            resources.push(converted);
             continue;
         };
-        let part = json!({ "subresource": part, "responseKind": kind, "verbs": verbs });
-        let known = resources.iter_mut().find(|one| one["resource"] == resource);
-        match known.map(|one| &mut one["subresources"]) {
-            Some(Value::Array(parts)) => parts.push(part),
-            Some(none) => *none = json!([part]),
+        let subresource =
+            json!({ "subresource": subresource, "responseKind": kind, "verbs": verbs });
+        let parent = resources.iter_mut().find(|candidate| candidate["resource"] == resource);
+        match parent.map(|candidate| &mut candidate["subresources"]) {
+            Some(Value::Array(subresources)) => subresources.push(subresource),
+            Some(none) => *none = json!([subresource]),
             // A subresource whose parent is not listed.
-            None => resources
-                .push(json!({ "resource": resource, "scope": scope, "subresources": [part] })),
+            None => resources.push(
+                json!({ "resource": resource, "scope": scope, "subresources": [subresource] }),
+            ),
         }
     }
     Value::Array(resources)
@@ -124,40 +131,44 @@ fn of_legacy(document: &Value) -> Value {
 
 /// Extracts a group version's part of OpenAPI v2: its paths, the shared parameters, and the
 /// definitions they reference.
-fn part_of_v2(document: &Value, path: &str) -> Value {
+fn extract_openapi_v2(document: &Value, path: &str) -> Value {
     let prefix = format!("/{path}/");
     let paths = document["paths"].as_object().into_iter().flatten();
-    let own: Map<String, Value> = paths
-        .filter(|(known, _)| known.starts_with(&prefix) || format!("{known}/") == prefix)
-        .map(|(known, item)| (known.clone(), item.clone()))
+    let matching_paths: Map<String, Value> = paths
+        .filter(|(key, _)| key.starts_with(&prefix) || format!("{key}/") == prefix)
+        .map(|(key, item)| (key.clone(), item.clone()))
         .collect();
     let mut definitions = Map::new();
-    let mut wanted = Vec::new();
-    references(&Value::Object(own.clone()), &mut wanted);
-    references(&document["parameters"], &mut wanted);
-    while let Some(name) = wanted.pop() {
+    let mut pending = Vec::new();
+    collect_references(&Value::Object(matching_paths.clone()), &mut pending);
+    collect_references(&document["parameters"], &mut pending);
+    while let Some(name) = pending.pop() {
         if let Some(definition) =
             document["definitions"].get(&name).filter(|_| !definitions.contains_key(&name))
         {
-            references(definition, &mut wanted);
+            collect_references(definition, &mut pending);
             definitions.insert(name, definition.clone());
         }
     }
-    json!({ "paths": own, "parameters": document["parameters"], "definitions": definitions })
+    json!({
+        "paths": matching_paths,
+        "parameters": document["parameters"],
+        "definitions": definitions,
+    })
 }
 
 /// Collects the names of the definitions that a value references with `$ref`.
-pub fn references(value: &Value, found: &mut Vec<String>) {
+pub fn collect_references(value: &Value, names: &mut Vec<String>) {
     match value {
         Value::Object(members) => {
             for (name, member) in members {
                 match member.as_str().and_then(|text| text.strip_prefix("#/definitions/")) {
-                    Some(target) if name == "$ref" => found.push(target.to_owned()),
-                    _ => references(member, found),
+                    Some(target) if name == "$ref" => names.push(target.to_owned()),
+                    _ => collect_references(member, names),
                 }
             }
         }
-        Value::Array(items) => items.iter().for_each(|item| references(item, found)),
+        Value::Array(items) => items.iter().for_each(|item| collect_references(item, names)),
         _ => {}
     }
 }
@@ -189,7 +200,7 @@ mod tests {
             ],
         });
         let kind = json!({ "group": "", "version": "", "kind": "Flunder" });
-        let wanted = json!([{
+        let expected = json!([{
             "resource": "flunders",
             "responseKind": kind,
             "scope": "Namespaced",
@@ -198,15 +209,15 @@ mod tests {
             "shortNames": ["fl"],
             "subresources": [{ "subresource": "status", "responseKind": kind, "verbs": ["patch"] }],
         }]);
-        assert_eq!(of_legacy(&legacy), wanted);
+        assert_eq!(resources_from_legacy(&legacy), expected);
         let aggregated = json!({
             "items": [{
                 "metadata": { "name": "g" },
-                "versions": [{ "version": "v1", "resources": wanted }],
+                "versions": [{ "version": "v1", "resources": expected }],
             }],
         });
-        assert_eq!(of_aggregated(&aggregated, "g", "v1"), Some(wanted));
-        assert_eq!(of_aggregated(&aggregated, "g", "v2"), None);
+        assert_eq!(resources_from_aggregated(&aggregated, "g", "v1"), Some(expected));
+        assert_eq!(resources_from_aggregated(&aggregated, "g", "v2"), None);
         let broken = json!({
             "items": [{
                 "metadata": { "name": "g" },
@@ -214,7 +225,7 @@ mod tests {
             }],
         });
         assert_eq!(
-            of_aggregated(&broken, "g", "v1"),
+            resources_from_aggregated(&broken, "g", "v1"),
             Some(json!([])),
             "malformed resource entries are dropped"
         );
@@ -233,7 +244,7 @@ mod tests {
                 "C": {},
             },
         });
-        let part = part_of_v2(&document, "apis/g/v1");
+        let part = extract_openapi_v2(&document, "apis/g/v1");
         assert_eq!(part["paths"].as_object().unwrap().len(), 1);
         assert_eq!(part["definitions"].as_object().unwrap().keys().collect::<Vec<_>>(), ["A", "B"]);
     }
@@ -249,6 +260,6 @@ mod tests {
             },
             "definitions": { "Patch": { "type": "object" } },
         });
-        assert_eq!(part_of_v2(&document, "apis/g/v1"), document);
+        assert_eq!(extract_openapi_v2(&document, "apis/g/v1"), document);
     }
 }

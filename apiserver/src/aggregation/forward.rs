@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use super::{Backend, Extension, Remote};
 use crate::{
     auth::UserInfo,
-    outbound::{self, Connections, connections::Server},
+    outbound::{self, Connections, connections::PoolKey},
     proxy::{
         self,
-        passthrough::{self, Outgoing},
+        passthrough::{self, RequestBody},
     },
     request::RequestInfo,
     response::{self, Body},
@@ -26,11 +26,12 @@ use crate::{
 /// idempotent request on a pooled connection is instead retried on a new connection.
 const LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Error message for a backend that became unreachable during a request.
-const LOST: &str = "http2: client connection lost";
+const CONNECTION_LOST: &str = "http2: client connection lost";
 /// Prefix of the headers that carry the user's identity.
-const PREFIX: &str = "x-remote-";
+const USER_HEADER_PREFIX: &str = "x-remote-";
 
 /// Serves a request for an aggregated group version.
+#[deprecated(note = "answer=>serve")]
 pub async fn answer(
     server: &ApiServer,
     call: &Call,
@@ -45,24 +46,29 @@ pub async fn answer(
 impl ApiServer {
     /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of
     /// metric labels.
+    #[deprecated(note = "serves=>is_known_resource")]
     pub(crate) fn serves(&self, info: &RequestInfo) -> bool {
         let group = info.group.as_str();
         let version = info.version.as_str();
         let plural = info.resource.as_str();
-        let known = registry::find(group, version, plural)
+        let served = registry::find(group, version, plural)
             .or_else(|| self.storage.caches.custom.find(group, version, plural));
-        if let Some(resource) = known {
-            let part = info.subresource.as_str();
-            return part.is_empty() || part == "proxy" || resource.subresource(part).is_some();
+        if let Some(resource) = served {
+            let subresource = info.subresource.as_str();
+            return subresource.is_empty()
+                || subresource == "proxy"
+                || resource.subresource(subresource).is_some();
         }
         self.aggregator.table().find(group, version).is_some_and(|extension| extension.has(plural))
     }
 
     /// Whether a request is proxied, so that its body and response are streamed.
     #[must_use]
+    #[deprecated(note = "passes_on=>is_proxied")]
     pub fn passes_on(&self, info: &RequestInfo) -> bool {
         let remote = |extension: &Extension| matches!(extension.backend, Backend::Remote(_));
-        proxy::is_proxied(info) || self.aggregator.table().of_path(&info.path).is_some_and(remote)
+        proxy::is_proxied(info)
+            || self.aggregator.table().find_by_path(&info.path).is_some_and(remote)
     }
 }
 
@@ -81,19 +87,20 @@ async fn forward(
         Err(error) => return plain(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
     };
     let connections = &server.aggregator.connections;
-    let addresses = connections
-        .in_order(outbound::addresses(&server.storage, &remote.target).await.unwrap_or_default());
+    let addresses = connections.order_addresses(
+        outbound::addresses(&server.storage, &remote.target).await.unwrap_or_default(),
+    );
     if addresses.is_empty() {
         return unavailable();
     }
     let upgrade = call.upgrade.lock().take().filter(|_| passthrough::is_upgrade(&call.headers));
-    let mut request = passthrough::outgoing(call, &call.info.path, upgrade.is_some())?;
+    let mut request = passthrough::backend_request(call, &call.info.path, upgrade.is_some())?;
     let sent = match set_user_headers(request.headers_mut(), &call.user) {
         Ok(()) => send(connections, &addresses, remote, tls, request).await,
         Err(error) => Err(error),
     };
-    let found = match sent {
-        Ok(found) => found,
+    let backend_response = match sent {
+        Ok(backend_response) => backend_response,
         Err(error) => {
             return plain(
                 StatusCode::SERVICE_UNAVAILABLE,
@@ -101,99 +108,105 @@ async fn forward(
             );
         }
     };
-    if let Some(near) = upgrade.filter(|_| found.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        return Ok(passthrough::switch(call, near, found));
+    if let Some(client_upgrade) =
+        upgrade.filter(|_| backend_response.status() == StatusCode::SWITCHING_PROTOCOLS)
+    {
+        return Ok(passthrough::switch_protocols(call, client_upgrade, backend_response));
     }
-    if found.status().is_redirection() && found.headers().contains_key(http::header::LOCATION) {
-        let words = "the backend attempted to redirect this request, which is not permitted";
-        return plain(StatusCode::BAD_GATEWAY, words.to_owned());
+    if backend_response.status().is_redirection()
+        && backend_response.headers().contains_key(http::header::LOCATION)
+    {
+        let message = "the backend attempted to redirect this request, which is not permitted";
+        return plain(StatusCode::BAD_GATEWAY, message.to_owned());
     }
-    let (mut head, body) = found.into_parts();
-    passthrough::clean(&mut head.headers);
+    let (mut head, body) = backend_response.into_parts();
+    passthrough::remove_hop_by_hop_headers(&mut head.headers);
     Ok(Response::from_parts(head, passthrough::body(body)))
 }
 
 /// Sends a request to one of `addresses`, over a pooled or new connection.
 async fn send(
-    connections: &Arc<Connections<Outgoing>>,
+    connections: &Arc<Connections<RequestBody>>,
     addresses: &[String],
     remote: &Remote,
     tls: Arc<ClientConfig>,
-    mut request: Request<Outgoing>,
+    mut request: Request<RequestBody>,
 ) -> anyhow::Result<Response<Incoming>> {
     let target = &remote.target;
     request.headers_mut().insert(header::HOST, target.host_header()?);
     let first = addresses.first().map_or("", String::as_str);
-    let server = Server::of(first, target, None).presenting(&tls);
+    let key = PoolKey::new(first, target, None).with_client_certificate(&tls);
     // Upgrades get a dedicated connection: if one is rejected, bytes that the backend left unread
     // would be parsed as the next request.
-    let is_alone = request.headers().contains_key(header::CONNECTION);
-    if let Some(mut open) = (!is_alone).then(|| connections.take(&server)).flatten() {
+    let is_dedicated = request.headers().contains_key(header::CONNECTION);
+    if let Some(mut connection) = (!is_dedicated).then(|| connections.take(&key)).flatten() {
         set_forwarded_headers(&mut request, first);
-        let again = again(&request);
-        let answer = open.sender.try_send_request(request);
-        let answer = if again.is_some() {
-            timeout(LIVENESS_INTERVAL, answer).await.ok()
+        let retry_request = clone_for_retry(&request);
+        let response = connection.sender.try_send_request(request);
+        let response = if retry_request.is_some() {
+            timeout(LIVENESS_INTERVAL, response).await.ok()
         } else {
-            wait_while_reachable(first, answer).await
+            wait_while_reachable(first, response).await
         };
-        let answer = match answer {
-            None if again.is_some() => Err((again, anyhow!(LOST))),
+        let response = match response {
+            None if retry_request.is_some() => Err((retry_request, anyhow!(CONNECTION_LOST))),
             None => {
                 connections.mark_unresponsive(first);
-                Err((None, anyhow!(LOST)))
+                Err((None, anyhow!(CONNECTION_LOST)))
             }
             // The backend closed the connection. Retry if the request was not sent or is
             // idempotent.
-            Some(Err(mut error)) => {
-                Err((error.take_message().or(again), outbound::transport_error(error.error())))
-            }
-            Some(Ok(answer)) => Ok(answer),
+            Some(Err(mut error)) => Err((
+                error.take_message().or(retry_request),
+                outbound::transport_error(error.error()),
+            )),
+            Some(Ok(response)) => Ok(response),
         };
-        request = match answer {
-            Ok(answer) => {
-                connections.keep_when_read(server, open);
-                return Ok(answer);
+        request = match response {
+            Ok(response) => {
+                connections.release_when_read(key, connection);
+                return Ok(response);
             }
-            Err((Some(unanswered), _)) => unanswered,
+            Err((Some(retry), _)) => retry,
             Err((None, error)) => return Err(error),
         };
     }
-    let (address, mut open) = connections.open(addresses, target, Some(tls)).await?;
+    let (address, mut connection) = connections.open(addresses, target, Some(tls)).await?;
     set_forwarded_headers(&mut request, &address);
-    let answer =
-        wait_while_reachable(&address, open.sender.send_request(request)).await.context(LOST)?;
-    let answer = answer.map_err(|error| outbound::transport_error(&error))?;
-    if !is_alone {
-        connections.keep_when_read(server.at(address), open);
+    let response = wait_while_reachable(&address, connection.sender.send_request(request))
+        .await
+        .context(CONNECTION_LOST)?;
+    let response = response.map_err(|error| outbound::transport_error(&error))?;
+    if !is_dedicated {
+        connections.release_when_read(key.with_address(address), connection);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Waits for a response without a timeout; returns `None` if the backend's node becomes
 /// unreachable.
-async fn wait_while_reachable<T>(address: &str, answer: impl Future<Output = T>) -> Option<T> {
-    let mut answer = std::pin::pin!(answer);
+async fn wait_while_reachable<T>(address: &str, response: impl Future<Output = T>) -> Option<T> {
+    let mut response = std::pin::pin!(response);
     loop {
-        let look = async {
+        let liveness_check = async {
             tokio::time::sleep(LIVENESS_INTERVAL).await;
-            outbound::has_vanished(address).await
+            outbound::is_unreachable(address).await
         };
         tokio::select! {
             biased;
-            answer = &mut answer => return Some(answer),
-            is_gone = look => if is_gone { return None },
+            response = &mut response => return Some(response),
+            is_unreachable = liveness_check => if is_unreachable { return None },
         }
     }
 }
 
 /// Clones a request for a retry if it is read-only and has no body. Excludes upgrades, since an
 /// upgraded GET may run a command.
-fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD)
+fn clone_for_retry(request: &Request<RequestBody>) -> Option<Request<RequestBody>> {
+    let is_read_only = matches!(*request.method(), Method::GET | Method::HEAD)
         && !request.headers().contains_key(header::UPGRADE);
-    (reads && request.body().is_end_stream()).then(|| {
-        let mut copy = Request::new(passthrough::nothing());
+    (is_read_only && request.body().is_end_stream()).then(|| {
+        let mut copy = Request::new(passthrough::empty_body());
         copy.method_mut().clone_from(request.method());
         copy.uri_mut().clone_from(request.uri());
         copy.headers_mut().clone_from(request.headers());
@@ -203,11 +216,11 @@ fn again(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
 
 /// Sets `X-Forwarded-Uri`, `X-Forwarded-Host` and `X-Forwarded-Proto`.
 fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
-    let way = [
+    let forwarded = [
         ("x-forwarded-uri", request.uri().path().to_owned()),
         ("x-forwarded-host", address.to_owned()),
     ];
-    for (name, value) in way.into_iter().chain([("x-forwarded-proto", "https".to_owned())]) {
+    for (name, value) in forwarded.into_iter().chain([("x-forwarded-proto", "https".to_owned())]) {
         if let Ok(value) = HeaderValue::from_str(&value) {
             request.headers_mut().insert(name, value);
         }
@@ -219,9 +232,12 @@ fn set_forwarded_headers<B>(request: &mut Request<B>, address: &str) {
 /// # Errors
 /// A user attribute is not valid in a header. Omitting it would change the identity.
 pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> anyhow::Result<()> {
-    let claimed: Vec<HeaderName> =
-        headers.keys().filter(|name| name.as_str().starts_with(PREFIX)).cloned().collect();
-    for name in claimed {
+    let client_supplied: Vec<HeaderName> = headers
+        .keys()
+        .filter(|name| name.as_str().starts_with(USER_HEADER_PREFIX))
+        .cloned()
+        .collect();
+    for name in client_supplied {
         headers.remove(name);
     }
     let mut add = |name: &str, value: &str| {
@@ -241,14 +257,14 @@ pub fn set_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> anyhow::Res
         add("X-Remote-Group", group)?;
     }
     for (key, values) in &user.extra {
-        let name = format!("X-Remote-Extra-{}", escaped(key));
+        let name = format!("X-Remote-Extra-{}", escape_header_key(key));
         values.iter().try_for_each(|value| add(&name, value))?;
     }
     Ok(())
 }
 
 /// Percent-encodes a key for use in a header name.
-fn escaped(key: &str) -> String {
+fn escape_header_key(key: &str) -> String {
     let mut text = String::with_capacity(key.len());
     for byte in key.bytes() {
         if byte.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&byte) {
@@ -267,12 +283,12 @@ mod tests {
 
     #[test]
     fn only_read_only_requests_are_retried() {
-        let may = |request: http::request::Builder| {
-            again(&request.body(passthrough::nothing()).unwrap()).is_some()
+        let is_retried = |request: http::request::Builder| {
+            clone_for_retry(&request.body(passthrough::empty_body()).unwrap()).is_some()
         };
-        assert!(may(Request::get("/a")) && !may(Request::post("/a")));
+        assert!(is_retried(Request::get("/a")) && !is_retried(Request::post("/a")));
         assert!(
-            !may(Request::get("/a").header("upgrade", "websocket")),
+            !is_retried(Request::get("/a").header("upgrade", "websocket")),
             "an upgraded GET may run a command, so it is not retried"
         );
     }
@@ -282,12 +298,12 @@ mod tests {
         let listen = || std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let closed = listen().local_addr().unwrap().to_string();
         assert!(
-            !outbound::has_vanished(&closed).await,
+            !outbound::is_unreachable(&closed).await,
             "a server that refuses new connections may still respond"
         );
         let listener = listen();
         let address = listener.local_addr().unwrap().to_string();
-        assert!(!outbound::has_vanished(&address).await);
+        assert!(!outbound::is_unreachable(&address).await);
         // A listener with a full backlog drops connection attempts, like an unreachable host.
         let _queued = std::net::TcpStream::connect(&address).unwrap();
         rustix::net::listen(&listener, 0).unwrap();
@@ -304,7 +320,7 @@ mod tests {
             .unwrap();
         set_forwarded_headers(&mut request, "10.0.0.9:443");
         let forwarded = ["uri", "host", "proto"]
-            .map(|what| request.headers()[format!("x-forwarded-{what}")].to_str().unwrap());
+            .map(|suffix| request.headers()[format!("x-forwarded-{suffix}")].to_str().unwrap());
         assert_eq!(forwarded, ["/apis/g/v1/foos", "10.0.0.9:443", "https"]);
     }
 
@@ -319,26 +335,26 @@ mod tests {
         user.uid = "u1".to_owned();
         user.extra.insert("example.com/scopes".to_owned(), vec!["a".to_owned(), "b".to_owned()]);
         set_user_headers(&mut headers, &user).unwrap();
-        let all = |name: &str| {
+        let values = |name: &str| {
             headers
                 .get_all(name)
                 .iter()
                 .map(|value| value.to_str().unwrap().to_owned())
                 .collect::<Vec<_>>()
         };
-        assert_eq!(all("x-remote-user"), ["ann"]);
-        assert_eq!(all("x-remote-uid"), ["u1"]);
-        assert_eq!(all("x-remote-group"), ["dev", "system:authenticated"]);
-        assert_eq!(all("x-remote-extra-example.com%2fscopes"), ["a", "b"]);
-        assert_eq!((all("x-remote-extra-a").len(), all("x-mine")), (0, vec!["1".to_owned()]));
+        assert_eq!(values("x-remote-user"), ["ann"]);
+        assert_eq!(values("x-remote-uid"), ["u1"]);
+        assert_eq!(values("x-remote-group"), ["dev", "system:authenticated"]);
+        assert_eq!(values("x-remote-extra-example.com%2fscopes"), ["a", "b"]);
+        assert_eq!((values("x-remote-extra-a").len(), values("x-mine")), (0, vec!["1".to_owned()]));
     }
 
     #[test]
     fn group_that_is_invalid_in_a_header_is_an_error() {
-        let named =
+        let result =
             set_user_headers(&mut HeaderMap::new(), &UserInfo::authenticated("ann", ["a\nb"]));
         assert_eq!(
-            named.unwrap_err().to_string(),
+            result.unwrap_err().to_string(),
             "net/http: invalid header field value for \"X-Remote-Group\""
         );
     }

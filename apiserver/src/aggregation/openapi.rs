@@ -18,9 +18,10 @@ use crate::{
 
 /// Adds aggregated group versions to the OpenAPI v3 index.
 #[must_use]
-pub fn index(mut own: Value, table: &Table) -> Value {
+#[deprecated(note = "index=>merge_v3_index")]
+pub fn index(mut local: Value, table: &Table) -> Value {
     for extension in &table.extensions {
-        let address = match &extension.backend {
+        let url = match &extension.backend {
             Backend::Metrics => Some(format!(
                 "/openapi/v3/{}?hash={}",
                 extension.path(),
@@ -28,14 +29,15 @@ pub fn index(mut own: Value, table: &Table) -> Value {
             )),
             Backend::Remote(_) => extension.documents.openapi_v3.clone(),
         };
-        if let Some(address) = address {
-            own["paths"][extension.path()] = json!({ "serverRelativeURL": address });
+        if let Some(url) = url {
+            local["paths"][extension.path()] = json!({ "serverRelativeURL": url });
         }
     }
-    own
+    local
 }
 
 /// Serves the OpenAPI v3 document of an aggregated group version.
+#[deprecated(note = "document=>serve_v3_document")]
 pub async fn document(
     server: &ApiServer,
     call: &Call,
@@ -61,11 +63,11 @@ pub async fn document(
         outbound::addresses(&server.storage, &remote.target).await.map_err(|_| unavailable())?;
     let address = addresses.first().ok_or_else(unavailable)?;
     let path = format!("/openapi/v3/{}", extension.path());
-    let answer =
+    let response =
         check::fetch(address, &remote.target, Arc::clone(tls), &path, "application/json").await;
-    match answer {
-        Ok(answer) if answer.code == StatusCode::OK => {
-            Ok(tagged(call, "application/json", answer.body))
+    match response {
+        Ok(response) if response.code == StatusCode::OK => {
+            Ok(tagged(call, "application/json", response.body))
         }
         _ => Err(unavailable()),
     }
@@ -74,31 +76,36 @@ pub async fn document(
 /// Merges aggregated APIs into the OpenAPI v2 document. A conflicting definition name gets a
 /// numeric suffix.
 #[must_use]
-pub fn merged_v2(mut own: Value, table: &Table) -> Value {
+#[deprecated(note = "merged_v2=>merge_v2")]
+pub fn merged_v2(mut local: Value, table: &Table) -> Value {
     for extension in &table.extensions {
         let part = match &extension.backend {
             Backend::Metrics => Some(resource_metrics::api::openapi_v2()),
             Backend::Remote(_) => extension.documents.openapi_v2.as_ref(),
         };
         if let Some(part) = part {
-            merge(&mut own, part);
+            merge(&mut local, part);
         }
     }
-    own
+    local
 }
 
-fn merge(own: &mut Value, part: &Value) {
+fn merge(local: &mut Value, part: &Value) {
     let mut renamed = Map::new();
     let definitions = part["definitions"].as_object().cloned().unwrap_or_default();
     for (name, definition) in &definitions {
-        let mut free = name.clone();
-        let mut number = 1;
-        while own["definitions"].get(&free).is_some_and(|known| known != definition) {
-            number += 1;
-            free = format!("{name}_v{number}");
+        let mut unique_name = name.clone();
+        let mut suffix = 1;
+        while local["definitions"].get(&unique_name).is_some_and(|existing| existing != definition)
+        {
+            suffix += 1;
+            unique_name = format!("{name}_v{suffix}");
         }
-        if free != *name {
-            renamed.insert(format!("#/definitions/{name}"), json!(format!("#/definitions/{free}")));
+        if unique_name != *name {
+            renamed.insert(
+                format!("#/definitions/{name}"),
+                json!(format!("#/definitions/{unique_name}")),
+            );
         }
     }
     let rename = |value: &Value| {
@@ -109,24 +116,26 @@ fn merge(own: &mut Value, part: &Value) {
         value
     };
     for (name, definition) in &definitions {
-        let free = renamed.get(&format!("#/definitions/{name}")).and_then(Value::as_str);
-        let free = free.and_then(|free| free.strip_prefix("#/definitions/")).unwrap_or(name);
-        add(&mut own["definitions"][free], rename(definition));
+        let unique_name = renamed.get(&format!("#/definitions/{name}")).and_then(Value::as_str);
+        let unique_name = unique_name
+            .and_then(|unique_name| unique_name.strip_prefix("#/definitions/"))
+            .unwrap_or(name);
+        insert_if_absent(&mut local["definitions"][unique_name], rename(definition));
     }
     // Parameter names include a content hash, so they do not conflict.
     for (name, parameter) in part["parameters"].as_object().into_iter().flatten() {
-        add(&mut own["parameters"][name], rename(parameter));
+        insert_if_absent(&mut local["parameters"][name], rename(parameter));
     }
     for (path, item) in part["paths"].as_object().into_iter().flatten() {
-        own["paths"][path] = rename(item);
+        local["paths"][path] = rename(item);
     }
 }
 
-/// Inserts `new` only if `place` is empty. An existing entry is kept because the references in
+/// Inserts `new` only if `slot` is empty. An existing entry is kept because the references in
 /// `new` may have been renamed to point to an aggregated server's types.
-fn add(place: &mut Value, new: Value) {
-    if place.is_null() {
-        *place = new;
+fn insert_if_absent(slot: &mut Value, new: Value) {
+    if slot.is_null() {
+        *slot = new;
     }
 }
 
@@ -152,7 +161,7 @@ mod tests {
     #[test]
     fn conflicting_definition_is_renamed_with_suffix() {
         let reference = |name: &str| json!({ "$ref": format!("#/definitions/{name}") });
-        let mut own = json!({
+        let mut local = json!({
             "paths": { "/a": {} },
             "definitions": { "Meta": { "type": "object" }, "Same": { "x": 1 } },
         });
@@ -164,25 +173,25 @@ mod tests {
                 "Same": { "x": 1 },
             },
         });
-        merge(&mut own, &part);
-        assert_eq!(own["definitions"]["Meta"], json!({ "type": "object" }));
-        assert_eq!(own["definitions"]["Meta_v2"]["other"], true);
+        merge(&mut local, &part);
+        assert_eq!(local["definitions"]["Meta"], json!({ "type": "object" }));
+        assert_eq!(local["definitions"]["Meta_v2"]["other"], true);
         assert_eq!(
-            own["definitions"]["Flunder"],
+            local["definitions"]["Flunder"],
             json!({ "metadata": reference("Meta_v2"), "same": reference("Same") })
         );
-        assert_eq!(own["paths"]["/apis/g/v1/"]["schema"], reference("Flunder"));
+        assert_eq!(local["paths"]["/apis/g/v1/"]["schema"], reference("Flunder"));
     }
 
     #[test]
     fn merge_adds_parameters_and_keeps_existing_definitions() {
         let pod = json!({ "spec": { "$ref": "#/definitions/Spec" } });
-        let mut own = json!({ "paths": {}, "definitions": { "Pod": pod, "Spec": { "x": 1 } } });
+        let mut local = json!({ "paths": {}, "definitions": { "Pod": pod, "Spec": { "x": 1 } } });
         let parameters = json!({ "pretty-1": { "name": "pretty", "in": "query" } });
         merge(
-            &mut own,
+            &mut local,
             &json!({ "parameters": parameters, "definitions": { "Pod": pod, "Spec": { "x": 2 } } }),
         );
-        assert_eq!((&own["definitions"]["Pod"], &own["parameters"]), (&pod, &parameters));
+        assert_eq!((&local["definitions"]["Pod"], &local["parameters"]), (&pod, &parameters));
     }
 }

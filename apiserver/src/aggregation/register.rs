@@ -20,7 +20,7 @@ use kontiki_api::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::check::Verdict;
+use super::check::Availability;
 use crate::{
     auth::UserInfo,
     service::Handle,
@@ -28,23 +28,23 @@ use crate::{
 };
 
 /// Label that marks an APIService as automatically managed.
-const LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
+const AUTOMANAGED_LABEL: &str = "kube-aggregator.kubernetes.io/automanaged";
 /// Delay before retrying failed actions.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of concurrent writes.
-const AT_ONCE: usize = 32;
+const CONCURRENT_WRITES: usize = 32;
 
 /// Whether an APIService is reconciled once at startup or continuously.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyncMode {
-    AtStart,
+    OnStart,
     Always,
 }
 
 impl SyncMode {
     fn label(self) -> &'static str {
         match self {
-            Self::AtStart => "onstart",
+            Self::OnStart => "onstart",
             Self::Always => "true",
         }
     }
@@ -55,16 +55,16 @@ impl SyncMode {
 enum Action {
     Create(Value),
     /// Replaces the spec of the named APIService.
-    Respecify(String, Value),
+    UpdateSpec(String, Value),
     /// Deletes the APIService with this name and UID.
     Delete(String, String),
     /// Marks a local APIService as available.
-    Affirm(String),
+    MarkAvailable(String),
 }
 
 /// The desired APIServices, by name.
-fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
-    let service = |(group, version): (&str, &str), kept: SyncMode| {
+fn desired_services(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
+    let service = |(group, version): (&str, &str), mode: SyncMode| {
         let name = format!("{version}.{group}");
         let (group_priority, version_priority) = priority::of_served(group, version);
         let mut spec = json!({
@@ -75,53 +75,56 @@ fn wanted(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
         if !group.is_empty() {
             spec["group"] = json!(group);
         }
-        let metadata = json!({ "name": name, "labels": { LABEL: kept.label() } });
+        let metadata = json!({ "name": name, "labels": { AUTOMANAGED_LABEL: mode.label() } });
         let object = json!({
             "apiVersion": "apiregistration.k8s.io/v1",
             "kind": "APIService",
             "metadata": metadata,
             "spec": spec,
         });
-        (name, (kept, object))
+        (name, (mode, object))
     };
-    let custom =
-        registry::group_versions_of(custom).into_iter().map(|path| service(path, SyncMode::Always));
+    let custom = registry::group_versions_of(custom)
+        .into_iter()
+        .map(|group_version| service(group_version, SyncMode::Always));
     // `apiregistration.k8s.io` has no APIService of its own.
-    let own =
+    let built_in =
         registry::group_versions().into_iter().filter(|(group, _)| *group != API_SERVICES.group);
-    custom.chain(own.map(|path| service(path, SyncMode::AtStart))).collect()
+    custom.chain(built_in.map(|group_version| service(group_version, SyncMode::OnStart))).collect()
 }
 
-/// Computes the actions that reconcile `found` with `wanted`. Pure; `at_start` is true until the
-/// first pass succeeds.
+/// Computes the actions that reconcile `existing` with `desired_services`. Pure; `at_start` is true
+/// until the first pass succeeds.
 fn plan(
-    found: &BTreeMap<String, Value>,
-    wanted: &BTreeMap<String, (SyncMode, Value)>,
+    existing: &BTreeMap<String, Value>,
+    desired_services: &BTreeMap<String, (SyncMode, Value)>,
     at_start: bool,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
-    for (name, (kept, object)) in wanted {
-        if !found.contains_key(name) && (at_start || *kept == SyncMode::Always) {
+    for (name, (mode, object)) in desired_services {
+        if !existing.contains_key(name) && (at_start || *mode == SyncMode::Always) {
             actions.push(Action::Create(object.clone()));
         }
     }
-    for (name, object) in found.iter().filter(|(_, object)| !meta::is_deleting(object)) {
+    for (name, object) in existing.iter().filter(|(_, object)| !meta::is_deleting(object)) {
         let is_local = !object["spec"]["service"].is_object();
-        let is_affirmed = condition(object, "Available")
-            .is_some_and(|found| found["reason"] == Verdict::local().reason);
-        let kept = match object["metadata"]["labels"][LABEL].as_str() {
+        let is_marked_available = condition(object, "Available")
+            .is_some_and(|available| available["reason"] == Availability::local().reason);
+        let is_managed = match object["metadata"]["labels"][AUTOMANAGED_LABEL].as_str() {
             Some("true") => true,
             Some("onstart") => at_start,
             _ => false,
         };
-        match wanted.get(name) {
-            None if kept => {
+        match desired_services.get(name) {
+            None if is_managed => {
                 actions.push(Action::Delete(name.clone(), meta::uid(object).to_owned()))
             }
-            Some((_, desired)) if kept && desired["spec"] != object["spec"] => {
-                actions.push(Action::Respecify(name.clone(), desired["spec"].clone()));
+            Some((_, desired)) if is_managed && desired["spec"] != object["spec"] => {
+                actions.push(Action::UpdateSpec(name.clone(), desired["spec"].clone()));
             }
-            _ if is_local && !is_affirmed => actions.push(Action::Affirm(name.clone())),
+            _ if is_local && !is_marked_available => {
+                actions.push(Action::MarkAvailable(name.clone()))
+            }
             _ => {}
         }
     }
@@ -137,29 +140,29 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     };
     let mut updates = storage.caches.changes_of(&[API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS]);
     let mut at_start = true;
-    let mut seen = None;
-    let mut unfinished = false;
+    let mut synced_version = None;
+    let mut needs_retry = false;
     loop {
         // Wait for the initial list; until then, every object would appear missing.
-        let is_filled = storage.caches.current_revision() > 0;
+        let is_synced = storage.caches.current_revision() > 0;
         let table = storage.caches.custom.table();
-        let changes = (cache.version(), table.cache_version);
-        if is_filled && (unfinished || seen != Some(changes)) {
-            seen = Some(changes);
+        let version = (cache.version(), table.cache_version);
+        if is_synced && (needs_retry || synced_version != Some(version)) {
+            synced_version = Some(version);
             let object = |object: &std::sync::Arc<crate::cache::CachedObject>| {
                 (object.name().to_owned(), object.encoded.value())
             };
-            let found: BTreeMap<_, _> = cache.snapshot().values().map(object).collect();
-            let actions = plan(&found, &wanted(&table.resources), at_start);
-            let acts = futures::stream::iter(actions)
-                .map(|action| act(&handle, action))
-                .buffer_unordered(AT_ONCE);
+            let existing: BTreeMap<_, _> = cache.snapshot().values().map(object).collect();
+            let actions = plan(&existing, &desired_services(&table.resources), at_start);
+            let results = futures::stream::iter(actions)
+                .map(|action| apply(&handle, action))
+                .buffer_unordered(CONCURRENT_WRITES);
             // Attempt every action, even if some fail.
-            unfinished = !acts.fold(true, async |all, done| all & done).await;
-            at_start &= unfinished;
+            needs_retry = !results.fold(true, async |all_done, done| all_done & done).await;
+            at_start &= needs_retry;
         }
         if cancel
-            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .run_until_cancelled(updates.changed_or_retry(needs_retry.then_some(RETRY_DELAY)))
             .await
             .is_none()
         {
@@ -170,19 +173,19 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 
 /// Applies an action and returns false if it needs a retry. Losing a race to another server counts
 /// as success.
-async fn act(handle: &Handle, action: Action) -> bool {
+async fn apply(handle: &Handle, action: Action) -> bool {
     let storage = &handle.server().storage;
     let (method, name, body) = match action {
         Action::Create(object) => (Method::POST, String::new(), object.to_string()),
         Action::Delete(name, uid) => {
             (Method::DELETE, name, json!({ "preconditions": { "uid": uid } }).to_string())
         }
-        Action::Respecify(name, spec) => {
+        Action::UpdateSpec(name, spec) => {
             let change = |object: &mut Value| object["spec"] = spec.clone();
-            return settled(write(storage, &name, change).await);
+            return is_done(write(storage, &name, change).await);
         }
-        Action::Affirm(name) => {
-            return settled(set_availability(storage, &name, None, &Verdict::local()).await);
+        Action::MarkAvailable(name) => {
+            return is_done(set_availability(storage, &name, None, &Availability::local()).await);
         }
     };
     let request = Request::builder()
@@ -197,23 +200,30 @@ async fn act(handle: &Handle, action: Action) -> bool {
 }
 
 /// Whether a write succeeded or its object is gone.
-fn settled(written: Result<(), Status>) -> bool {
+fn is_done(written: Result<(), Status>) -> bool {
     written.err().is_none_or(|status| status.code == 404)
 }
 
 /// Sets an APIService's `Available` condition, unless it is unchanged or the spec differs from the
-/// probed spec, `probed`.
+/// probed spec, `probed_spec`.
 pub(super) async fn set_availability(
     storage: &Storage,
     name: &str,
-    probed: Option<&Value>,
-    verdict: &Verdict,
+    probed_spec: Option<&Value>,
+    availability: &Availability,
 ) -> Result<(), Status> {
     let now = Timestamp::now();
-    let status = if verdict.is_available { "True" } else { "False" };
+    let status = if availability.is_available { "True" } else { "False" };
     let change = |object: &mut Value| {
-        if probed.is_none_or(|spec| *spec == object["spec"]) {
-            set_condition(object, "Available", status, verdict.reason, &verdict.message, now);
+        if probed_spec.is_none_or(|spec| *spec == object["spec"]) {
+            set_condition(
+                object,
+                "Available",
+                status,
+                availability.reason,
+                &availability.message,
+                now,
+            );
         }
     };
     write(storage, name, change).await
@@ -233,8 +243,8 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn affirmed(mut object: Value) -> Value {
-        let local = Verdict::local();
+    fn mark_available(mut object: Value) -> Value {
+        let local = Availability::local();
         set_condition(
             &mut object,
             "Available",
@@ -248,51 +258,55 @@ mod tests {
 
     #[test]
     fn built_in_api_services_are_reconciled_only_at_startup() {
-        let wanted = wanted(&[]);
+        let desired_services = desired_services(&[]);
         assert_eq!(
-            wanted["v1."].1["spec"],
+            desired_services["v1."].1["spec"],
             json!({ "version": "v1", "groupPriorityMinimum": 18_000, "versionPriority": 1 })
         );
-        assert_eq!(wanted["v2.autoscaling"].1["metadata"]["labels"][LABEL], "onstart");
-        assert!(!wanted.contains_key("v1.apiregistration.k8s.io"));
-        assert_eq!(plan(&BTreeMap::new(), &wanted, true).len(), wanted.len());
+        assert_eq!(
+            desired_services["v2.autoscaling"].1["metadata"]["labels"][AUTOMANAGED_LABEL],
+            "onstart"
+        );
+        assert!(!desired_services.contains_key("v1.apiregistration.k8s.io"));
+        assert_eq!(plan(&BTreeMap::new(), &desired_services, true).len(), desired_services.len());
         assert!(
-            plan(&BTreeMap::new(), &wanted, false).is_empty(),
+            plan(&BTreeMap::new(), &desired_services, false).is_empty(),
             "an APIService deleted after startup is not recreated"
         );
-        let mut found: BTreeMap<_, _> = wanted
+        let mut existing: BTreeMap<_, _> = desired_services
             .iter()
-            .map(|(name, (_, object))| (name.clone(), affirmed(object.clone())))
+            .map(|(name, (_, object))| (name.clone(), mark_available(object.clone())))
             .collect();
-        assert!(plan(&found, &wanted, true).is_empty());
-        found.get_mut("v1.apps").unwrap()["spec"]["versionPriority"] = json!(1);
+        assert!(plan(&existing, &desired_services, true).is_empty());
+        existing.get_mut("v1.apps").unwrap()["spec"]["versionPriority"] = json!(1);
         assert_eq!(
-            plan(&found, &wanted, true),
-            [Action::Respecify("v1.apps".into(), wanted["v1.apps"].1["spec"].clone())]
+            plan(&existing, &desired_services, true),
+            [Action::UpdateSpec("v1.apps".into(), desired_services["v1.apps"].1["spec"].clone())]
         );
-        assert!(plan(&found, &wanted, false).is_empty());
+        assert!(plan(&existing, &desired_services, false).is_empty());
     }
 
     #[test]
     fn api_service_of_deleted_crd_is_removed_and_unmanaged_ones_are_kept() {
-        let of = |name: &str, label: &str, service: Value| {
-            let metadata = json!({ "name": name, "uid": "u", "labels": { LABEL: label } });
+        let api_service = |name: &str, label: &str, service: Value| {
+            let metadata =
+                json!({ "name": name, "uid": "u", "labels": { AUTOMANAGED_LABEL: label } });
             (
                 name.to_owned(),
                 json!({ "metadata": metadata, "spec": { "version": "v1", "service": service } }),
             )
         };
         let remote = json!({ "namespace": "n", "name": "s" });
-        let found = BTreeMap::from([
-            of("v1.example.com", "true", Value::Null),
-            of("v1.others.example", "", Value::Null),
-            of("v1.remote.example", "", remote),
+        let existing = BTreeMap::from([
+            api_service("v1.example.com", "true", Value::Null),
+            api_service("v1.others.example", "", Value::Null),
+            api_service("v1.remote.example", "", remote),
         ]);
-        let wanted = BTreeMap::new();
+        let desired_services = BTreeMap::new();
         let actions = [
             Action::Delete("v1.example.com".into(), "u".into()),
-            Action::Affirm("v1.others.example".into()),
+            Action::MarkAvailable("v1.others.example".into()),
         ];
-        assert_eq!(plan(&found, &wanted, false), actions);
+        assert_eq!(plan(&existing, &desired_services, false), actions);
     }
 }

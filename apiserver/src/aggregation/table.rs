@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{
     outbound::{ConfigError, Connections, Target},
-    proxy::passthrough::Outgoing,
+    proxy::passthrough::RequestBody,
 };
 
 /// A group version that is not kept in the store.
@@ -27,6 +27,7 @@ pub struct Extension {
 impl Extension {
     /// Whether its discovery document lists the resource.
     #[must_use]
+    #[deprecated(note = "has=>has_resource")]
     pub fn has(&self, plural: &str) -> bool {
         let resources = self.documents.resources.as_ref().and_then(Value::as_array);
         resources.into_iter().flatten().any(|resource| resource["resource"] == plural)
@@ -82,8 +83,9 @@ pub struct Table {
 impl Table {
     #[must_use]
     pub fn new(extensions: Vec<Extension>) -> Self {
-        let path =
-            |(index, one): (usize, &Extension)| ((one.group.clone(), one.version.clone()), index);
+        let path = |(index, extension): (usize, &Extension)| {
+            ((extension.group.clone(), extension.version.clone()), index)
+        };
         let by_path = extensions.iter().enumerate().map(path).collect();
         Self { extensions, by_path }
     }
@@ -92,7 +94,7 @@ impl Table {
     #[must_use]
     pub fn find(&self, group: &str, version: &str) -> Option<&Extension> {
         // Fast path: most requests are for built-in groups.
-        if self.extensions.iter().all(|one| one.group != group) {
+        if self.extensions.iter().all(|extension| extension.group != group) {
             return None;
         }
         self.by_path
@@ -103,20 +105,20 @@ impl Table {
     /// Whether `other` yields the same discovery and OpenAPI documents. The table is rebuilt after
     /// every probe, even without changes.
     #[must_use]
-    pub fn is_described_as(&self, other: &Self) -> bool {
-        let is_alike = |(one, other): (&Extension, &Extension)| {
-            let is_own = |extension: &Extension| matches!(extension.backend, Backend::Metrics);
-            (&one.group, &one.version, one.priority, is_own(one))
-                == (&other.group, &other.version, other.priority, is_own(other))
-                && (is_own(one) || Arc::ptr_eq(&one.documents, &other.documents))
+    pub fn has_same_documents(&self, other: &Self) -> bool {
+        let is_same = |(left, other): (&Extension, &Extension)| {
+            let is_built_in = |extension: &Extension| matches!(extension.backend, Backend::Metrics);
+            (&left.group, &left.version, left.priority, is_built_in(left))
+                == (&other.group, &other.version, other.priority, is_built_in(other))
+                && (is_built_in(left) || Arc::ptr_eq(&left.documents, &other.documents))
         };
         self.extensions.len() == other.extensions.len()
-            && self.extensions.iter().zip(&other.extensions).all(is_alike)
+            && self.extensions.iter().zip(&other.extensions).all(is_same)
     }
 
     /// Looks up the aggregated group version of a resource or discovery path.
     #[must_use]
-    pub fn of_path(&self, path: &str) -> Option<&Extension> {
+    pub fn find_by_path(&self, path: &str) -> Option<&Extension> {
         let mut parts = path.split('/').filter(|part| !part.is_empty());
         if parts.next()? != "apis" {
             return None;
@@ -130,7 +132,7 @@ impl Table {
 pub struct Aggregator {
     table: RwLock<Arc<Table>>,
     /// Connection pool for aggregated API servers.
-    pub(super) connections: Arc<Connections<Outgoing>>,
+    pub(super) connections: Arc<Connections<RequestBody>>,
 }
 
 impl Aggregator {

@@ -24,12 +24,12 @@ use crate::{
     },
 };
 
-const SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const FLUNDERS: &str = "/apis/wardle.example.com/v1alpha1/namespaces/default/flunders";
 
 /// A sample aggregated API server: serves discovery and OpenAPI, and echoes requests for flunders.
-async fn wardle(request: Request<Bytes>) -> Response<Full<Bytes>> {
-    let all = |name: &str| {
+async fn sample_apiserver(request: Request<Bytes>) -> Response<Full<Bytes>> {
+    let header_values = |name: &str| {
         let values = request.headers().get_all(name).iter();
         values.map(|value| value.to_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
@@ -72,17 +72,17 @@ async fn wardle(request: Request<Bytes>) -> Response<Full<Bytes>> {
             }),
         ),
         FLUNDERS => {
-            let seen = json!({
+            let echoed = json!({
                 "method": request.method().as_str(),
                 "query": request.uri().query(),
                 "body": String::from_utf8_lossy(request.body()),
-                "user": all("x-remote-user"),
-                "groups": all("x-remote-group"),
-                "extra": all("x-remote-extra-scopes"),
-                "authorization": all("authorization"),
-                "client": all(CLIENT_NAME_HEADER),
+                "user": header_values("x-remote-user"),
+                "groups": header_values("x-remote-group"),
+                "extra": header_values("x-remote-extra-scopes"),
+                "authorization": header_values("authorization"),
+                "client": header_values(CLIENT_NAME_HEADER),
             });
-            answer_json(201, &seen)
+            answer_json(201, &echoed)
         }
         "/apis/wardle.example.com/v1alpha1/flunders" => Response::builder()
             .status(302)
@@ -109,22 +109,23 @@ fn api_service(extension: &Extension) -> Value {
     })
 }
 
-async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16, Value) {
+async fn call_as_admin(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16, Value) {
     let (code, body) = call(handle, &UserInfo::apiserver(), method, path, body).await;
     (code.as_u16(), body)
 }
 
-/// Waits until an APIService's `Available` condition has the reason `wanted`.
-async fn reason(handle: &Handle, name: &str, wanted: &str) -> Value {
+/// Waits until an APIService's `Available` condition has the reason `expected`.
+async fn wait_for_reason(handle: &Handle, name: &str, expected: &str) -> Value {
     eventually(async || {
         let (_, service) =
-            ask(handle, Method::GET, &format!("{SERVICES}/{name}"), &Value::Null).await;
+            call_as_admin(handle, Method::GET, &format!("{API_SERVICES}/{name}"), &Value::Null)
+                .await;
         let available = service["status"]["conditions"]
             .as_array()?
             .iter()
-            .find(|one| one["type"] == "Available")?
+            .find(|entry| entry["type"] == "Available")?
             .clone();
-        (available["reason"] == wanted).then_some(available)
+        (available["reason"] == expected).then_some(available)
     })
     .await
 }
@@ -135,17 +136,20 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
     let identity = clients.sign("front-proxy-client", &[]);
     let trust = Trust { identity: Some(identity.resolver().unwrap()), ..Trust::default() };
     let handle = testing::server_with(Options { trust, ..testing::options() }).await;
-    let extension = Extension::start(&["sample-api.default.svc"], Some(&clients), wardle).await;
-    let (code, body) = ask(&handle, Method::POST, SERVICES, &api_service(&extension)).await;
+    let extension =
+        Extension::start(&["sample-api.default.svc"], Some(&clients), sample_apiserver).await;
+    let (code, body) =
+        call_as_admin(&handle, Method::POST, API_SERVICES, &api_service(&extension)).await;
     assert_eq!(code, 201, "{body}");
-    let missing = reason(&handle, "v1alpha1.wardle.example.com", "ServiceNotFound").await;
+    let missing = wait_for_reason(&handle, "v1alpha1.wardle.example.com", "ServiceNotFound").await;
     assert_eq!(missing["message"], "service/sample-api in \"default\" is not present");
-    let refused = send(&handle, Method::GET, FLUNDERS, &[], Bytes::new()).await;
+    let rejected = send(&handle, Method::GET, FLUNDERS, &[], Bytes::new()).await;
     assert_eq!(
-        (refused.code, refused.body.as_ref()),
+        (rejected.code, rejected.body.as_ref()),
         (StatusCode::SERVICE_UNAVAILABLE, b"service unavailable\n".as_slice())
     );
-    let (_, list) = ask(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
+    let (_, list) =
+        call_as_admin(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
     assert_eq!(list["preferredVersion"]["version"], "v1alpha1", "{list}");
 
     let service = json!({
@@ -153,16 +157,16 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
         "spec": { "type": "ExternalName", "externalName": "localhost" },
     });
     let (code, body) =
-        ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
+        call_as_admin(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
     assert_eq!(code, 201, "{body}");
-    let passed = reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
+    let passed = wait_for_reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
     assert_eq!(
         (&passed["status"], &passed["message"]),
         (&json!("True"), &json!("all checks passed"))
     );
 
     // The condition reaches the caches shortly after it is visible in the store.
-    let seen = eventually(async || {
+    let echoed = eventually(async || {
         let mut user = UserInfo::authenticated("ann", ["system:masters"]);
         user.extra.insert("scopes".to_owned(), vec!["a".to_owned()]);
         let request = Request::post(format!("{FLUNDERS}?pretty=true"))
@@ -176,7 +180,7 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
         (code == 201).then(|| serde_json::from_slice::<Value>(&body).unwrap())
     })
     .await;
-    let wanted = json!({
+    let expected = json!({
         "method": "POST",
         "query": "pretty=true",
         "body": "{\"a\":1}",
@@ -186,56 +190,58 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
         "authorization": [],
         "client": ["front-proxy-client"],
     });
-    assert_eq!(seen, wanted);
+    assert_eq!(echoed, expected);
     let redirected =
         send(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1/flunders", &[], Bytes::new())
             .await;
     assert_eq!(redirected.code, StatusCode::BAD_GATEWAY);
-    let nobody = UserInfo::authenticated("nobody", [""; 0]);
-    let (code, _) = call(&handle, &nobody, Method::GET, FLUNDERS, &Value::Null).await;
+    let unprivileged = UserInfo::authenticated("nobody", [""; 0]);
+    let (code, _) = call(&handle, &unprivileged, Method::GET, FLUNDERS, &Value::Null).await;
     assert_eq!(code, StatusCode::FORBIDDEN, "the request is authorized before it is proxied");
 
-    let form = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
+    let accept = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
     let groups = eventually(async || {
         let groups =
-            send(&handle, Method::GET, "/apis", &[("accept", form)], Bytes::new()).await.json();
-        let own = groups["items"]
+            send(&handle, Method::GET, "/apis", &[("accept", accept)], Bytes::new()).await.json();
+        let entry_of_group = groups["items"]
             .as_array()?
             .iter()
-            .find(|one| one["metadata"]["name"] == "wardle.example.com")?
+            .find(|entry| entry["metadata"]["name"] == "wardle.example.com")?
             .clone();
-        (own["versions"][0]["freshness"] == "Current").then_some(own)
+        (entry_of_group["versions"][0]["freshness"] == "Current").then_some(entry_of_group)
     })
     .await;
     assert_eq!(groups["versions"][0]["resources"][0]["responseKind"]["kind"], "Flunder");
     let (_, list) =
-        ask(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1", &Value::Null).await;
+        call_as_admin(&handle, Method::GET, "/apis/wardle.example.com/v1alpha1", &Value::Null)
+            .await;
     assert_eq!(list["resources"][0]["name"], "flunders");
     let path = "apis/wardle.example.com/v1alpha1";
-    let (_, index) = ask(&handle, Method::GET, "/openapi/v3", &Value::Null).await;
+    let (_, index) = call_as_admin(&handle, Method::GET, "/openapi/v3", &Value::Null).await;
     assert_eq!(index["paths"][path]["serverRelativeURL"], format!("/openapi/v3/{path}?hash=1"));
     let (_, document) =
-        ask(&handle, Method::GET, &format!("/openapi/v3/{path}"), &Value::Null).await;
+        call_as_admin(&handle, Method::GET, &format!("/openapi/v3/{path}"), &Value::Null).await;
     assert_eq!(document["mine"], true);
-    let (_, document) = ask(&handle, Method::GET, "/openapi/v2", &Value::Null).await;
+    let (_, document) = call_as_admin(&handle, Method::GET, "/openapi/v2", &Value::Null).await;
     assert!(
         document["paths"][format!("/{path}/flunders")].is_object()
             && document["paths"]["/apis/apps/v1/deployments"].is_object()
     );
 
-    let (code, body) = ask(
+    let (code, body) = call_as_admin(
         &handle,
         Method::DELETE,
-        &format!("{SERVICES}/v1alpha1.wardle.example.com"),
+        &format!("{API_SERVICES}/v1alpha1.wardle.example.com"),
         &Value::Null,
     )
     .await;
     assert_eq!(code, 200, "{body}");
     eventually(async || {
-        (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 404).then_some(())
+        (call_as_admin(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 404).then_some(())
     })
     .await;
-    let (code, _) = ask(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
+    let (code, _) =
+        call_as_admin(&handle, Method::GET, "/apis/wardle.example.com", &Value::Null).await;
     assert_eq!(code, 404);
 }
 
@@ -243,19 +249,19 @@ async fn aggregated_api_is_proxied_with_user_identity_and_listed_in_discovery() 
 async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
     let settings = Settings { requests_max: 30, ..Settings::default() };
     let handle = testing::server_with(Options { settings, ..testing::options() }).await;
-    let begun = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&begun);
-    let silent = move |request: Request<Bytes>| {
+    let started = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&started);
+    let unresponsive = move |request: Request<Bytes>| {
         let count = Arc::clone(&count);
         async move {
             if request.uri().query().is_some_and(|query| query.contains("watch")) {
                 count.fetch_add(1, Ordering::SeqCst);
                 std::future::pending::<()>().await;
             }
-            wardle(request).await
+            sample_apiserver(request).await
         }
     };
-    let extension = Extension::start(&["sample-api.default.svc"], None, silent).await;
+    let extension = Extension::start(&["sample-api.default.svc"], None, unresponsive).await;
     let name = json!({
         "metadata": { "name": "sample-api" },
         "spec": { "type": "ExternalName", "externalName": "localhost" },
@@ -272,14 +278,14 @@ async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
         ),
         ("/apis/rbac.authorization.k8s.io/v1/clusterrolebindings", binding),
         ("/api/v1/namespaces/default/services", name),
-        (SERVICES, api_service(&extension)),
+        (API_SERVICES, api_service(&extension)),
     ] {
-        let (code, body) = ask(&handle, Method::POST, path, &object).await;
+        let (code, body) = call_as_admin(&handle, Method::POST, path, &object).await;
         assert_eq!(code, 201, "{body}");
     }
-    reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
+    wait_for_reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
     eventually(async || {
-        (ask(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 201).then_some(())
+        (call_as_admin(&handle, Method::GET, FLUNDERS, &Value::Null).await.0 == 201).then_some(())
     })
     .await;
     for _ in 0..40 {
@@ -290,39 +296,49 @@ async fn watches_on_unresponsive_backend_do_not_hold_flow_control_seats() {
             handle.call(UserInfo::authenticated("ann", [""; 0]), request).await
         });
     }
-    eventually(async || (begun.load(Ordering::SeqCst) == 40).then_some(())).await;
+    eventually(async || (started.load(Ordering::SeqCst) == 40).then_some(())).await;
 }
 
 #[tokio::test]
 async fn backend_with_untrusted_certificate_is_unavailable() {
     let handle = testing::server().await;
-    let extension = Extension::start(&["sample-api.default.svc"], None, wardle).await;
+    let extension = Extension::start(&["sample-api.default.svc"], None, sample_apiserver).await;
     let mut service = api_service(&extension);
     service["spec"]["caBundle"] = json!(TestCa::new().bundle());
-    ask(&handle, Method::POST, SERVICES, &service).await;
+    call_as_admin(&handle, Method::POST, API_SERVICES, &service).await;
     let name = json!({
         "metadata": { "name": "sample-api" },
         "spec": { "type": "ExternalName", "externalName": "localhost" },
     });
-    ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &name).await;
-    let failed = reason(&handle, "v1alpha1.wardle.example.com", "FailedDiscoveryCheck").await;
+    call_as_admin(&handle, Method::POST, "/api/v1/namespaces/default/services", &name).await;
+    let failed =
+        wait_for_reason(&handle, "v1alpha1.wardle.example.com", "FailedDiscoveryCheck").await;
     let message = failed["message"].as_str().unwrap();
     assert!(message.contains("x509: certificate signed by unknown authority"), "{message}");
     let patch = json!({ "spec": { "caBundle": null, "insecureSkipTLSVerify": true } });
-    let (code, body) =
-        ask(&handle, Method::PATCH, &format!("{SERVICES}/v1alpha1.wardle.example.com"), &patch)
-            .await;
+    let (code, body) = call_as_admin(
+        &handle,
+        Method::PATCH,
+        &format!("{API_SERVICES}/v1alpha1.wardle.example.com"),
+        &patch,
+    )
+    .await;
     assert_eq!(code, 200, "{body}");
-    reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
+    wait_for_reason(&handle, "v1alpha1.wardle.example.com", "Passed").await;
 }
 
 #[tokio::test]
 async fn local_group_versions_have_api_services() {
     let handle = testing::server().await;
-    let local = reason(&handle, "v1.apps", "Local").await;
+    let local = wait_for_reason(&handle, "v1.apps", "Local").await;
     assert_eq!(local["message"], "Local APIServices are always available");
-    let (_, service) =
-        ask(&handle, Method::GET, &format!("{SERVICES}/v2.autoscaling"), &Value::Null).await;
+    let (_, service) = call_as_admin(
+        &handle,
+        Method::GET,
+        &format!("{API_SERVICES}/v2.autoscaling"),
+        &Value::Null,
+    )
+    .await;
     assert_eq!(
         service["metadata"]["labels"]["kube-aggregator.kubernetes.io/automanaged"],
         "onstart"
@@ -334,7 +350,7 @@ async fn local_group_versions_have_api_services() {
         "storage": true,
         "schema": { "openAPIV3Schema": { "type": "object" } },
     });
-    let definition = json!({
+    let crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
         "metadata": { "name": "foos.example.com" },
@@ -345,13 +361,13 @@ async fn local_group_versions_have_api_services() {
             "versions": [version],
         },
     });
-    let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    ask(&handle, Method::POST, definitions, &definition).await;
-    reason(&handle, "v1.example.com", "Local").await;
-    ask(&handle, Method::DELETE, &format!("{definitions}/foos.example.com"), &Value::Null).await;
-    let path = format!("{SERVICES}/v1.example.com");
+    let crds = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    call_as_admin(&handle, Method::POST, crds, &crd).await;
+    wait_for_reason(&handle, "v1.example.com", "Local").await;
+    call_as_admin(&handle, Method::DELETE, &format!("{crds}/foos.example.com"), &Value::Null).await;
+    let path = format!("{API_SERVICES}/v1.example.com");
     eventually(async || {
-        (ask(&handle, Method::GET, &path, &Value::Null).await.0 == 404).then_some(())
+        (call_as_admin(&handle, Method::GET, &path, &Value::Null).await.0 == 404).then_some(())
     })
     .await;
 }
@@ -359,17 +375,19 @@ async fn local_group_versions_have_api_services() {
 #[tokio::test]
 async fn metrics_api_is_served_without_api_service() {
     let handle = testing::server().await;
-    let (_, groups) = ask(&handle, Method::GET, "/apis", &Value::Null).await;
+    let (_, groups) = call_as_admin(&handle, Method::GET, "/apis", &Value::Null).await;
     assert_eq!(groups["groups"].as_array().unwrap().last().unwrap()["name"], "metrics.k8s.io");
-    let (_, list) = ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
+    let (_, list) =
+        call_as_admin(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
     assert_eq!(list["resources"][1]["kind"], "PodMetrics");
     let (code, body) =
-        ask(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1/nodes/x", &Value::Null).await;
+        call_as_admin(&handle, Method::GET, "/apis/metrics.k8s.io/v1beta1/nodes/x", &Value::Null)
+            .await;
     assert_eq!(
         (code, &body["message"]),
         (404, &json!("nodemetrics.metrics.k8s.io \"x\" not found"))
     );
-    let (code, list) = ask(
+    let (code, list) = call_as_admin(
         &handle,
         Method::GET,
         "/apis/metrics.k8s.io/v1beta1/pods?labelSelector=a%3Db",
@@ -382,9 +400,15 @@ async fn metrics_api_is_served_without_api_service() {
         "{list}"
     );
     let (code, _) =
-        ask(&handle, Method::POST, "/apis/metrics.k8s.io/v1beta1/nodes", &json!({})).await;
+        call_as_admin(&handle, Method::POST, "/apis/metrics.k8s.io/v1beta1/nodes", &json!({}))
+            .await;
     assert_eq!(code, 405);
-    let (_, document) =
-        ask(&handle, Method::GET, "/openapi/v3/apis/metrics.k8s.io/v1beta1", &Value::Null).await;
+    let (_, document) = call_as_admin(
+        &handle,
+        Method::GET,
+        "/openapi/v3/apis/metrics.k8s.io/v1beta1",
+        &Value::Null,
+    )
+    .await;
     assert!(document["paths"]["/apis/metrics.k8s.io/v1beta1/nodes/{name}"]["get"].is_object());
 }

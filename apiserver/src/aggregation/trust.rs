@@ -15,15 +15,16 @@ use sha2::{Digest, Sha256};
 use crate::auth::{FrontProxy, certificate::Tls};
 
 /// The ConfigMap in `kube-system` that aggregated API servers read.
-pub const CONFIG_MAP: &str = "extension-apiserver-authentication";
+pub const CONFIG_MAP_NAME: &str = "extension-apiserver-authentication";
 /// Prefix of the annotations in which each server lists the CAs that it has published, so that it
 /// can withdraw them, also after a restart.
-const PUBLISHED_BY: &str = "published-cas.kontiki.io/";
+const PUBLISHED_CAS_PREFIX: &str = "published-cas.kontiki.io/";
 
 /// Authentication settings shared with aggregated API servers.
 #[derive(Clone, Debug, Default)]
 pub struct Trust {
     /// Client CA bundle, as PEM.
+    #[deprecated(note = "client_authority=>client_ca")]
     pub client_authority: String,
     /// Resolves the proxy client certificate. If `None`, requests are proxied without one.
     pub identity: Option<Arc<dyn ResolvesClientCert>>,
@@ -34,6 +35,7 @@ pub struct Trust {
 impl Trust {
     /// Returns a copy with the CAs from the current TLS configuration.
     #[must_use]
+    #[deprecated(note = "renewed=>with_current_cas")]
     pub fn renewed(&self, tls: &Tls) -> Self {
         Self {
             client_authority: String::from_utf8_lossy(&tls.client_authority).into_owned(),
@@ -51,9 +53,9 @@ impl Trust {
             data["client-ca-file"] = json!(self.client_authority);
         }
         if let Some(front_proxy) = &self.front_proxy {
-            let list = |words: Vec<String>| json!(json!(words).to_string());
+            let list = |values: Vec<String>| json!(json!(values).to_string());
             let names = |names: &[http::HeaderName]| {
-                list(names.iter().map(|name| canonical(name.as_str())).collect())
+                list(names.iter().map(|name| canonical_header_name(name.as_str())).collect())
             };
             let headers = &front_proxy.headers;
             data["requestheader-client-ca-file"] = json!(front_proxy.authority);
@@ -61,7 +63,8 @@ impl Trust {
             data["requestheader-username-headers"] = names(&headers.names);
             data["requestheader-uid-headers"] = names(&headers.uids);
             data["requestheader-group-headers"] = names(&headers.groups);
-            let prefixes = headers.extra_prefixes.iter().map(|prefix| canonical(prefix)).collect();
+            let prefixes =
+                headers.extra_prefixes.iter().map(|prefix| canonical_header_name(prefix)).collect();
             data["requestheader-extra-headers-prefix"] = list(prefixes);
         }
         let mut published = Vec::new();
@@ -71,10 +74,13 @@ impl Trust {
                     .map(|certificate| digest(&[key.as_str(), certificate])),
             );
         }
-        let annotation = format!("{PUBLISHED_BY}{}", digest(&[server]));
+        let annotation = format!("{PUBLISHED_CAS_PREFIX}{}", digest(&[server]));
         let annotations = json!({ annotation: published.join(",") });
-        let metadata =
-            json!({ "name": CONFIG_MAP, "namespace": "kube-system", "annotations": annotations });
+        let metadata = json!({
+            "name": CONFIG_MAP_NAME,
+            "namespace": "kube-system",
+            "annotations": annotations,
+        });
         (
             CONFIG_MAPS,
             json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data }),
@@ -83,38 +89,39 @@ impl Trust {
 }
 
 /// Canonicalizes a header name by capitalizing each word.
-fn canonical(name: &str) -> String {
-    let capital = |word: &str| {
+fn canonical_header_name(name: &str) -> String {
+    let capitalize = |word: &str| {
         let (first, rest) = word.split_at(word.len().min(1));
         first.to_uppercase() + rest
     };
-    name.split('-').map(capital).collect::<Vec<_>>().join("-")
+    name.split('-').map(capitalize).collect::<Vec<_>>().join("-")
 }
 
 /// Adds missing CAs and names to an existing ConfigMap, and removes the CAs that this server
 /// published and has stopped trusting. Keeps the entries of other servers. Returns `None` if
 /// nothing changes.
 #[must_use]
-pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
-    let mut object = found.clone();
+#[deprecated(note = "reconciled=>reconcile_config_map")]
+pub fn reconciled(existing: &Value, desired: &Value) -> Option<Value> {
+    let mut object = existing.clone();
     let mut published = "";
-    for (key, value) in wanted["metadata"]["annotations"].as_object().into_iter().flatten() {
-        published = found["metadata"]["annotations"][key].as_str().unwrap_or_default();
+    for (key, value) in desired["metadata"]["annotations"].as_object().into_iter().flatten() {
+        published = existing["metadata"]["annotations"][key].as_str().unwrap_or_default();
         object["metadata"]["annotations"][key] = value.clone();
     }
-    for (key, value) in wanted["data"].as_object().into_iter().flatten() {
-        let own = found["data"][key].as_str().unwrap_or_default();
-        let wanted = value.as_str().unwrap_or_default();
+    for (key, value) in desired["data"].as_object().into_iter().flatten() {
+        let current = existing["data"][key].as_str().unwrap_or_default();
+        let desired = value.as_str().unwrap_or_default();
         let was_published =
             |certificate: &str| published.contains(&digest(&[key.as_str(), certificate]));
-        let joined = if key.ends_with("-ca-file") {
-            with_certificates(own, wanted, was_published)
+        let merged_value = if key.ends_with("-ca-file") {
+            merge_certificates(current, desired, was_published)
         } else {
-            with_names(own, wanted)
+            merge_names(current, desired)
         };
-        object["data"][key] = json!(joined);
+        object["data"][key] = json!(merged_value);
     }
-    (object != *found).then_some(object)
+    (object != *existing).then_some(object)
 }
 
 fn digest(parts: &[&str]) -> String {
@@ -127,24 +134,32 @@ fn certificates(bundle: &str) -> impl Iterator<Item = &str> {
     bundle.split_inclusive(END).filter(|text| text.contains(END)).map(str::trim)
 }
 
-fn with_certificates(own: &str, wanted: &str, was_published: impl Fn(&str) -> bool) -> String {
-    let kept = certificates(own)
-        .filter(|&certificate| wanted.contains(certificate) || !was_published(certificate));
-    let all: Vec<&str> = kept
-        .chain(certificates(wanted).filter(|&certificate| !own.contains(certificate)))
+fn merge_certificates(
+    current: &str,
+    desired: &str,
+    was_published: impl Fn(&str) -> bool,
+) -> String {
+    let kept = certificates(current)
+        .filter(|&certificate| desired.contains(certificate) || !was_published(certificate));
+    let merged: Vec<&str> = kept
+        .chain(certificates(desired).filter(|&certificate| !current.contains(certificate)))
         .collect();
-    if certificates(own).eq(all.iter().copied()) { own.to_owned() } else { all.join("\n") + "\n" }
+    if certificates(current).eq(merged.iter().copied()) {
+        current.to_owned()
+    } else {
+        merged.join("\n") + "\n"
+    }
 }
 
-fn with_names(own: &str, wanted: &str) -> String {
+fn merge_names(current: &str, desired: &str) -> String {
     let parse = |text: &str| serde_json::from_str::<Vec<String>>(text).unwrap_or_default();
-    let before = parse(own);
+    let current_names = parse(current);
     let missing: Vec<String> =
-        parse(wanted).into_iter().filter(|word| !before.contains(word)).collect();
-    if missing.is_empty() && !own.is_empty() {
-        own.to_owned()
+        parse(desired).into_iter().filter(|name| !current_names.contains(name)).collect();
+    if missing.is_empty() && !current.is_empty() {
+        current.to_owned()
     } else {
-        json!([before, missing].concat()).to_string()
+        json!([current_names, missing].concat()).to_string()
     }
 }
 
@@ -159,21 +174,24 @@ mod tests {
 
     #[test]
     fn reconcile_adds_missing_entries_and_keeps_existing_ones() {
-        let authority = certificate("front");
+        let ca_bundle = certificate("front");
         let allowed_names = vec!["front-proxy-client".to_owned()];
-        let front_proxy =
-            Some(Arc::new(FrontProxy { authority, allowed_names, ..FrontProxy::default() }));
+        let front_proxy = Some(Arc::new(FrontProxy {
+            authority: ca_bundle,
+            allowed_names,
+            ..FrontProxy::default()
+        }));
         let trust = Trust { client_authority: certificate("client"), identity: None, front_proxy };
-        let (_, wanted) = trust.config_map("a");
-        assert_eq!(wanted["data"]["requestheader-username-headers"], "[\"X-Remote-User\"]");
-        assert_eq!(wanted["data"]["requestheader-extra-headers-prefix"], "[\"X-Remote-Extra-\"]");
-        assert_eq!(wanted["data"]["requestheader-allowed-names"], "[\"front-proxy-client\"]");
-        assert_eq!(reconciled(&wanted, &wanted), None);
-        let mut found = wanted.clone();
-        found["data"]["client-ca-file"] = json!(certificate("other"));
-        found["data"]["requestheader-allowed-names"] = json!("[\"mine\"]");
-        found["data"].as_object_mut().unwrap().remove("requestheader-group-headers");
-        let repaired = reconciled(&found, &wanted).unwrap();
+        let (_, desired) = trust.config_map("a");
+        assert_eq!(desired["data"]["requestheader-username-headers"], "[\"X-Remote-User\"]");
+        assert_eq!(desired["data"]["requestheader-extra-headers-prefix"], "[\"X-Remote-Extra-\"]");
+        assert_eq!(desired["data"]["requestheader-allowed-names"], "[\"front-proxy-client\"]");
+        assert_eq!(reconciled(&desired, &desired), None);
+        let mut existing = desired.clone();
+        existing["data"]["client-ca-file"] = json!(certificate("other"));
+        existing["data"]["requestheader-allowed-names"] = json!("[\"mine\"]");
+        existing["data"].as_object_mut().unwrap().remove("requestheader-group-headers");
+        let repaired = reconciled(&existing, &desired).unwrap();
         assert_eq!(
             repaired["data"]["client-ca-file"],
             certificate("other") + &certificate("client")
@@ -183,22 +201,22 @@ mod tests {
             "[\"mine\",\"front-proxy-client\"]"
         );
         assert_eq!(repaired["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
-        assert_eq!(reconciled(&repaired, &wanted), None, "reconciliation is idempotent");
+        assert_eq!(reconciled(&repaired, &desired), None, "reconciliation is idempotent");
     }
 
     #[test]
     fn server_withdraws_only_the_cas_that_it_published() {
         let bundle = |names: &[&str]| names.iter().copied().map(certificate).collect::<String>();
-        let wanted = |server: &str, names: &[&str]| {
+        let desired = |server: &str, names: &[&str]| {
             Trust { client_authority: bundle(names), ..Trust::default() }.config_map(server).1
         };
-        let both = reconciled(&wanted("b", &["other"]), &wanted("a", &["old", "new"])).unwrap();
+        let both = reconciled(&desired("b", &["other"]), &desired("a", &["old", "new"])).unwrap();
         assert_eq!(both["data"]["client-ca-file"], bundle(&["other", "old", "new"]));
-        let rotated = reconciled(&both, &wanted("a", &["new"])).unwrap();
+        let rotated = reconciled(&both, &desired("a", &["new"])).unwrap();
         assert_eq!(rotated["data"]["client-ca-file"], bundle(&["other", "new"]));
-        let restored = reconciled(&rotated, &wanted("b", &["other", "old"])).unwrap();
+        let restored = reconciled(&rotated, &desired("b", &["other", "old"])).unwrap();
         assert_eq!(
-            reconciled(&restored, &wanted("a", &["new"])),
+            reconciled(&restored, &desired("a", &["new"])),
             None,
             "another server may go on publishing the CA"
         );

@@ -28,7 +28,7 @@ pub struct EarlyAnnotations(pub Vec<(&'static str, String)>);
 pub struct Entry {
     record: Record,
     details: Mutex<Details>,
-    last: Mutex<Stage>,
+    final_stage: Mutex<Stage>,
     log: Log,
 }
 
@@ -39,7 +39,7 @@ impl Entry {
         let entry = Self {
             record,
             details: Mutex::default(),
-            last: Mutex::new(Stage::ResponseComplete),
+            final_stage: Mutex::new(Stage::ResponseComplete),
             log,
         };
         entry.write(Stage::RequestReceived);
@@ -58,13 +58,15 @@ impl Entry {
     }
 
     /// Records the impersonated user and, for constrained impersonation, the verb that allowed it.
+    #[deprecated(note = "impersonates=>record_impersonation")]
     pub fn impersonates(&self, user: &UserInfo, constraint: Option<String>) {
-        let mut learned = self.details.lock();
-        learned.impersonated = Some(user.clone());
-        learned.constraint = constraint;
+        let mut details = self.details.lock();
+        details.impersonated = Some(user.clone());
+        details.constraint = constraint;
     }
 
     /// Records the authorization decision and its reason.
+    #[deprecated(note = "decided=>record_decision")]
     pub fn decided(&self, decision: &Decision) {
         let (decision, reason) = match decision {
             Decision::Allow(reason) => ("allow", reason),
@@ -95,6 +97,7 @@ impl Entry {
     }
 
     /// Records the request body unless it is too large. `bytes` is its size as received.
+    #[deprecated(note = "sent=>record_request_body")]
     pub fn sent(&self, body: Value, bytes: usize) {
         // Whitespace padding must not keep a body out of the log.
         if bytes > BODY_BYTES_MAX && body.to_string().len() > BODY_BYTES_MAX {
@@ -105,20 +108,22 @@ impl Entry {
     }
 
     /// Records that a body was omitted because of its size.
+    #[deprecated(note = "truncated=>mark_truncated")]
     pub fn truncated(&self) {
         self.annotate(TRUNCATED, "true");
     }
 
     /// Makes `Panic` the final stage.
+    #[deprecated(note = "panicked=>mark_panicked")]
     pub fn panicked(&self) {
-        *self.last.lock() = Stage::Panic;
+        *self.final_stage.lock() = Stage::Panic;
     }
 
     /// Records the response code, and the body if it was captured in full.
     pub fn record_response(&self, code: StatusCode, body: Option<Value>) {
-        let mut learned = self.details.lock();
-        learned.code = Some(code);
-        learned.response = body;
+        let mut details = self.details.lock();
+        details.code = Some(code);
+        details.response = body;
     }
 
     /// Records the `ResponseStarted` stage of a long-running request.
@@ -129,6 +134,6 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.write(*self.last.lock());
+        self.write(*self.final_stage.lock());
     }
 }

@@ -16,7 +16,7 @@ pub const BODY_BYTES_MAX: usize = 256 * 1024;
 pub const TRUNCATED: &str = "audit.k8s.io/truncated";
 /// Maximum recorded `User-Agent` length. Without a limit, any client could force old events to be
 /// rotated out.
-const AGENT_BYTES_MAX: usize = 1024;
+const USER_AGENT_BYTES_MAX: usize = 1024;
 /// Maximum number of `X-Forwarded-For` addresses recorded.
 const FORWARDERS_MAX: usize = 32;
 
@@ -26,12 +26,12 @@ pub struct Record {
     /// The audit policy's decision for this request.
     pub decision: Decision,
     id: String,
-    received: Timestamp,
+    received_at: Timestamp,
     user: UserInfo,
     info: RequestInfo,
     uri: String,
-    agent: String,
-    sources: Vec<String>,
+    user_agent: String,
+    source_ips: Vec<String>,
 }
 
 /// Audit data collected while a request is processed.
@@ -62,26 +62,35 @@ impl Record {
         info: &RequestInfo,
         headers: &HeaderMap,
         peer: Option<IpAddr>,
-        received: Timestamp,
+        received_at: Timestamp,
     ) -> Self {
-        let sent = headers
+        let supplied_id = headers
             .get("audit-id")
             .and_then(|value| value.to_str().ok())
             .filter(|id| !id.is_empty());
         // In-process requests have no `Audit-Id` header.
-        let id = sent.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
+        let id = supplied_id.map_or_else(|| uuid::Uuid::new_v4().to_string(), str::to_owned);
         // Keep the raw query: once decoded, a value could be mistaken for additional parameters.
         let uri = if info.raw_query.is_empty() {
             info.path.clone()
         } else {
             format!("{}?{}", info.path, info.raw_query)
         };
-        let agent = agent(headers);
-        let sources = sources(headers, peer);
-        Self { decision, id, received, user: user.clone(), info: info.clone(), uri, agent, sources }
+        let user_agent = user_agent(headers);
+        let source_ips = source_ips(headers, peer);
+        Self {
+            decision,
+            id,
+            received_at,
+            user: user.clone(),
+            info: info.clone(),
+            uri,
+            user_agent,
+            source_ips,
+        }
     }
 
-    fn cleaned(&self, mut body: Value) -> Value {
+    fn filter_body(&self, mut body: Value) -> Value {
         if self.decision.omit_managed_fields {
             omit_managed_fields(&mut body);
         }
@@ -90,8 +99,8 @@ impl Record {
 
     /// Builds the audit Event for a stage.
     #[must_use]
-    pub fn event(&self, stage: Stage, learned: &Details, now: Timestamp) -> Value {
-        let micro = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
+    pub fn event(&self, stage: Stage, details: &Details, now: Timestamp) -> Value {
+        let format_time = |time: Timestamp| time.strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
         let mut event = json!({
             "kind": "Event",
             "apiVersion": "audit.k8s.io/v1",
@@ -101,53 +110,53 @@ impl Record {
             "requestURI": self.uri,
             "verb": self.info.verb,
             "user": self.user,
-            "requestReceivedTimestamp": micro(self.received),
-            "stageTimestamp": micro(now),
+            "requestReceivedTimestamp": format_time(self.received_at),
+            "stageTimestamp": format_time(now),
         });
-        if !self.sources.is_empty() {
-            event["sourceIPs"] = json!(self.sources);
+        if !self.source_ips.is_empty() {
+            event["sourceIPs"] = json!(self.source_ips);
         }
-        if !self.agent.is_empty() {
-            event["userAgent"] = json!(self.agent);
+        if !self.user_agent.is_empty() {
+            event["userAgent"] = json!(self.user_agent);
         }
         if self.info.is_resource {
-            event["objectRef"] = self.reference(learned);
+            event["objectRef"] = self.object_ref(details);
         }
-        self.add(learned, &mut event);
+        self.add_details(details, &mut event);
         event
     }
 
-    fn add(&self, learned: &Details, event: &mut Value) {
-        if let Some(user) = &learned.impersonated {
+    fn add_details(&self, details: &Details, event: &mut Value) {
+        if let Some(user) = &details.impersonated {
             event["impersonatedUser"] = json!(user);
         }
-        if let Some(constraint) = &learned.constraint {
+        if let Some(constraint) = &details.constraint {
             event["authenticationMetadata"] = json!({ "impersonationConstraint": constraint });
         }
-        if !learned.annotations.is_empty() {
-            event["annotations"] = json!(learned.annotations);
+        if !details.annotations.is_empty() {
+            event["annotations"] = json!(details.annotations);
         }
-        if let Some(request) = &learned.request {
-            event["requestObject"] = self.cleaned(request.clone());
+        if let Some(request) = &details.request {
+            event["requestObject"] = self.filter_body(request.clone());
         }
-        if let Some(code) = learned.code {
-            let mut answered =
-                learned.status.as_ref().map_or_else(|| json!({}), |status| json!(status));
-            if let Some(members) = answered.as_object_mut() {
+        if let Some(code) = details.code {
+            let mut response_status =
+                details.status.as_ref().map_or_else(|| json!({}), |status| json!(status));
+            if let Some(members) = response_status.as_object_mut() {
                 members.retain(|name, _| name != "kind" && name != "apiVersion");
             }
-            answered["metadata"] = json!({});
-            answered["code"] = json!(code.as_u16());
-            event["responseStatus"] = answered;
+            response_status["metadata"] = json!({});
+            response_status["code"] = json!(code.as_u16());
+            event["responseStatus"] = response_status;
         }
         if let Some(response) =
-            learned.response.clone().filter(|_| self.decision.level == Level::RequestResponse)
+            details.response.clone().filter(|_| self.decision.level == Level::RequestResponse)
         {
-            event["responseObject"] = self.cleaned(response);
+            event["responseObject"] = self.filter_body(response);
         }
     }
 
-    fn reference(&self, learned: &Details) -> Value {
+    fn object_ref(&self, details: &Details) -> Value {
         let mut reference = serde_json::Map::new();
         for (field, text) in [
             ("resource", &self.info.resource),
@@ -161,7 +170,7 @@ impl Record {
                 reference.insert(field.to_owned(), json!(text));
             }
         }
-        for (field, text) in &learned.object {
+        for (field, text) in &details.object {
             reference.entry(*field).or_insert_with(|| json!(text));
         }
         Value::Object(reference)
@@ -169,26 +178,30 @@ impl Record {
 }
 
 /// The `User-Agent` header, truncated if necessary.
-fn agent(headers: &HeaderMap) -> String {
-    let Some(sent) = headers.get(header::USER_AGENT) else { return String::new() };
-    let kept = String::from_utf8_lossy(&sent.as_bytes()[..sent.len().min(AGENT_BYTES_MAX)]);
-    if sent.len() > AGENT_BYTES_MAX { format!("{kept}...TRUNCATED") } else { kept.into_owned() }
+fn user_agent(headers: &HeaderMap) -> String {
+    let Some(value) = headers.get(header::USER_AGENT) else { return String::new() };
+    let text = String::from_utf8_lossy(&value.as_bytes()[..value.len().min(USER_AGENT_BYTES_MAX)]);
+    if value.len() > USER_AGENT_BYTES_MAX {
+        format!("{text}...TRUNCATED")
+    } else {
+        text.into_owned()
+    }
 }
 
 /// The request's source IPs. Only the last, the connection's peer, is trustworthy; the others come
 /// from headers.
-fn sources(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
+fn source_ips(headers: &HeaderMap, peer: Option<IpAddr>) -> Vec<String> {
     let text =
         |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let address =
         |text: &str| text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical());
-    let mut all: Vec<IpAddr> =
+    let mut addresses: Vec<IpAddr> =
         text("x-forwarded-for").split(',').filter_map(address).take(FORWARDERS_MAX).collect();
-    let real = address(text("x-real-ip")).filter(|real| !all.contains(real));
-    all.extend(real);
-    let peer = peer.map(|peer| peer.to_canonical()).filter(|peer| all.last() != Some(peer));
-    all.extend(peer);
-    all.iter().map(ToString::to_string).collect()
+    let real = address(text("x-real-ip")).filter(|real| !addresses.contains(real));
+    addresses.extend(real);
+    let peer = peer.map(|peer| peer.to_canonical()).filter(|peer| addresses.last() != Some(peer));
+    addresses.extend(peer);
+    addresses.iter().map(ToString::to_string).collect()
 }
 
 /// Removes `managedFields` from an object, or from each object in a list or Table.
@@ -196,11 +209,11 @@ fn omit_managed_fields(body: &mut Value) {
     if let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
     }
-    let (parts, object) = match body["kind"].as_str() {
+    let (items, object) = match body["kind"].as_str() {
         Some("Table") => ("rows", "/object"),
         Some(kind) if kind.ends_with("List") => ("items", ""),
         _ => return,
     };
-    let parts = body.get_mut(parts).and_then(Value::as_array_mut).into_iter().flatten();
-    parts.filter_map(|part| part.pointer_mut(object)).for_each(omit_managed_fields);
+    let items = body.get_mut(items).and_then(Value::as_array_mut).into_iter().flatten();
+    items.filter_map(|item| item.pointer_mut(object)).for_each(omit_managed_fields);
 }

@@ -17,7 +17,7 @@ use tokio::{
 };
 
 /// Format of the rotation time in a rotated file's name.
-const ENDED: &str = "%Y-%m-%dT%H-%M-%S";
+const ROTATION_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S";
 
 /// Location, rotation and retention of the audit log file.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ impl FileSettings {
     }
 
     /// The prefix and suffix of a rotated file's name.
-    fn parts(&self) -> (String, String) {
+    fn rotated_name_affixes(&self) -> (String, String) {
         let part = |part: Option<&std::ffi::OsStr>| {
             part.map(|part| part.to_string_lossy().into_owned()).unwrap_or_default()
         };
@@ -57,57 +57,65 @@ impl FileSettings {
         (format!("{}-", part(self.path.file_stem())), format!("{dot}{extension}"))
     }
 
-    fn old_name(&self, now: Timestamp) -> String {
-        let (begin, end) = self.parts();
-        format!("{begin}{}.{:03}{end}", now.strftime(ENDED), now.subsec_millisecond())
+    fn rotated_name(&self, now: Timestamp) -> String {
+        let (prefix, suffix) = self.rotated_name_affixes();
+        format!(
+            "{prefix}{}.{:03}{suffix}",
+            now.strftime(ROTATION_TIME_FORMAT),
+            now.subsec_millisecond()
+        )
     }
 
     /// Parses the rotation time from a file name; `None` if it is not a rotated file of this log.
-    fn ended(&self, name: &str) -> Option<Timestamp> {
-        let (begin, end) = self.parts();
+    fn rotated_at(&self, name: &str) -> Option<Timestamp> {
+        let (prefix, suffix) = self.rotated_name_affixes();
         let (time, milliseconds) =
-            name.strip_prefix(&begin)?.strip_suffix(&end)?.rsplit_once('.')?;
-        let time = DateTime::strptime(ENDED, time).ok()?.to_zoned(TimeZone::UTC).ok()?.timestamp();
+            name.strip_prefix(&prefix)?.strip_suffix(&suffix)?.rsplit_once('.')?;
+        let time = DateTime::strptime(ROTATION_TIME_FORMAT, time)
+            .ok()?
+            .to_zoned(TimeZone::UTC)
+            .ok()?
+            .timestamp();
         time.checked_add(Duration::from_millis(milliseconds.parse().ok()?)).ok()
     }
 
     /// The rotated files among `names` that exceed the count or age limit.
-    fn superseded<'a>(&self, names: &'a [String], now: Timestamp) -> Vec<&'a str> {
-        let mut old: Vec<_> =
-            names.iter().filter_map(|name| Some((self.ended(name)?, name.as_str()))).collect();
-        old.sort_unstable_by_key(|old| std::cmp::Reverse(*old));
-        let is_over = |(index, (ended, _)): &(usize, (Timestamp, &str))| {
-            let age = Duration::try_from(now.duration_since(*ended)).unwrap_or_default();
+    fn expired<'a>(&self, names: &'a [String], now: Timestamp) -> Vec<&'a str> {
+        let mut rotated: Vec<_> =
+            names.iter().filter_map(|name| Some((self.rotated_at(name)?, name.as_str()))).collect();
+        rotated.sort_unstable_by_key(|rotated| std::cmp::Reverse(*rotated));
+        let is_expired = |(index, (rotated_at, _)): &(usize, (Timestamp, &str))| {
+            let age = Duration::try_from(now.duration_since(*rotated_at)).unwrap_or_default();
             (self.files_max > 0 && *index >= self.files_max)
                 || (!self.age_max.is_zero() && age > self.age_max)
         };
-        old.into_iter().enumerate().filter(is_over).map(|(_, (_, name))| name).collect()
+        rotated.into_iter().enumerate().filter(is_expired).map(|(_, (_, name))| name).collect()
     }
 }
 
 /// The open audit log file.
-pub struct Output {
+pub struct LogFile {
     settings: FileSettings,
     file: BufWriter<File>,
     bytes: u64,
 }
 
-async fn open(place: &FileSettings) -> Result<(BufWriter<File>, u64)> {
+async fn open(settings: &FileSettings) -> Result<(BufWriter<File>, u64)> {
     // Events may hold Secrets and tokens.
-    DirBuilder::new().recursive(true).mode(0o700).create(place.directory()).await?;
-    let file = File::options().create(true).append(true).mode(0o600).open(&place.path).await?;
+    DirBuilder::new().recursive(true).mode(0o700).create(settings.directory()).await?;
+    let file = File::options().create(true).append(true).mode(0o600).open(&settings.path).await?;
     let bytes = file.metadata().await?.len();
     Ok((BufWriter::new(file), bytes))
 }
 
-impl Output {
+impl LogFile {
     /// Opens the file for appending.
-    pub async fn open(place: FileSettings) -> Result<Self> {
-        let (file, bytes) = open(&place).await?;
-        Ok(Self { settings: place, file, bytes })
+    pub async fn open(settings: FileSettings) -> Result<Self> {
+        let (file, bytes) = open(&settings).await?;
+        Ok(Self { settings: settings, file, bytes })
     }
 
-    /// Writes a line, rotating first if necessary. Output is buffered until [`Output::flush`].
+    /// Writes a line, rotating first if necessary. Output is buffered until [`LogFile::flush`].
     pub async fn write(&mut self, line: &str, now: Timestamp) -> Result<()> {
         let bytes = line.len() as u64;
         if self.settings.bytes_max > 0
@@ -128,13 +136,15 @@ impl Output {
     async fn rotate(&mut self, now: Timestamp) -> Result<()> {
         self.flush().await?;
         let dir = self.settings.directory();
-        match tokio::fs::rename(&self.settings.path, dir.join(self.settings.old_name(now))).await {
+        match tokio::fs::rename(&self.settings.path, dir.join(self.settings.rotated_name(now)))
+            .await
+        {
             // Ignore NotFound: another process has already moved or deleted the file.
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => (self.file, self.bytes) = open(&self.settings).await?,
         }
         // A failed cleanup must not stop logging.
-        if let Err(error) = self.remove_superseded(now).await {
+        if let Err(error) = self.remove_expired(now).await {
             tracing::warn!(
                 directory = %self.settings.directory().display(),
                 %error,
@@ -144,14 +154,14 @@ impl Output {
         Ok(())
     }
 
-    async fn remove_superseded(&self, now: Timestamp) -> Result<()> {
+    async fn remove_expired(&self, now: Timestamp) -> Result<()> {
         let dir = self.settings.directory();
         let mut names = Vec::new();
         let mut entries = tokio::fs::read_dir(dir).await?;
         while let Some(entry) = entries.next_entry().await? {
             names.push(entry.file_name().to_string_lossy().into_owned());
         }
-        for name in self.settings.superseded(&names, now) {
+        for name in self.settings.expired(&names, now) {
             tokio::fs::remove_file(dir.join(name)).await?;
         }
         Ok(())
@@ -159,16 +169,16 @@ impl Output {
 }
 
 /// Writes lines until all senders are dropped.
-pub async fn write(mut output: Output, mut lines: mpsc::Receiver<String>, errors: Counter) {
+pub async fn write(mut log_file: LogFile, mut lines: mpsc::Receiver<String>, errors: Counter) {
     while let Some(line) = lines.recv().await {
-        let mut written = output.write(&line, Timestamp::now()).await;
+        let mut written = log_file.write(&line, Timestamp::now()).await;
         while written.is_ok()
             && let Ok(line) = lines.try_recv()
         {
-            written = output.write(&line, Timestamp::now()).await;
+            written = log_file.write(&line, Timestamp::now()).await;
         }
         if let Err(error) = match written {
-            Ok(()) => output.flush().await,
+            Ok(()) => log_file.flush().await,
             failed => failed,
         } {
             errors.inc();
@@ -192,7 +202,7 @@ mod tests {
         let path = directory.path().join("audit.log");
         std::fs::write(&path, "old\n").unwrap();
         std::fs::write(directory.path().join("audit-of-mine.log"), "").unwrap();
-        let mut output = Output::open(FileSettings {
+        let mut log_file = LogFile::open(FileSettings {
             bytes_max: 8,
             files_max: 2,
             ..FileSettings::new(path.clone())
@@ -200,9 +210,9 @@ mod tests {
         .await
         .unwrap();
         for second in 0..5 {
-            output.write(&format!("line{second}\n"), at(second)).await.unwrap();
+            log_file.write(&format!("line{second}\n"), at(second)).await.unwrap();
         }
-        output.flush().await.unwrap();
+        log_file.flush().await.unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line4\n");
         let mut names: Vec<_> = std::fs::read_dir(directory.path())
             .unwrap()
@@ -223,29 +233,30 @@ mod tests {
     async fn logging_continues_after_file_is_deleted() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit.log");
-        let mut output =
-            Output::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) })
+        let mut log_file =
+            LogFile::open(FileSettings { bytes_max: 10, ..FileSettings::new(path.clone()) })
                 .await
                 .unwrap();
-        output.write("line0\n", at(0)).await.unwrap();
+        log_file.write("line0\n", at(0)).await.unwrap();
         std::fs::remove_file(&path).unwrap();
         for (second, line) in [(1, "line1\n"), (2, "2\n")] {
-            output.write(line, at(second)).await.unwrap();
+            log_file.write(line, at(second)).await.unwrap();
         }
-        output.flush().await.unwrap();
+        log_file.flush().await.unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line1\n2\n");
     }
 
     #[test]
     fn rotated_files_past_max_age_are_removed() {
-        let place = FileSettings {
+        let settings = FileSettings {
             age_max: Duration::from_secs(60),
             ..FileSettings::new("a/audit".into())
         };
-        let names = [place.old_name(at(0)), place.old_name(at(50)), "audit".to_owned()];
-        assert_eq!(place.superseded(&names, at(70)), [&names[0]]);
+        let names =
+            [settings.rotated_name(at(0)), settings.rotated_name(at(50)), "audit".to_owned()];
+        assert_eq!(settings.expired(&names, at(70)), [&names[0]]);
         assert!(
-            FileSettings { age_max: Duration::ZERO, ..place }.superseded(&names, at(70)).is_empty()
+            FileSettings { age_max: Duration::ZERO, ..settings }.expired(&names, at(70)).is_empty()
         );
     }
 
@@ -253,14 +264,14 @@ mod tests {
     async fn log_files_have_mode_0600() {
         use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
-        let mut output = Output::open(FileSettings {
+        let mut log_file = LogFile::open(FileSettings {
             bytes_max: 8,
             ..FileSettings::new(directory.path().join("audit.log"))
         })
         .await
         .unwrap();
         for second in 0..2 {
-            output.write("line0\n", at(second)).await.unwrap();
+            log_file.write("line0\n", at(second)).await.unwrap();
         }
         let files = std::fs::read_dir(directory.path()).unwrap();
         let modes: Vec<u32> = files
@@ -274,7 +285,7 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("log/kubernetes");
-        Output::open(FileSettings::new(directory.join("audit.log"))).await.unwrap();
+        LogFile::open(FileSettings::new(directory.join("audit.log"))).await.unwrap();
         assert!(directory.join("audit.log").is_file());
         assert_eq!(std::fs::metadata(directory).unwrap().permissions().mode() & 0o777, 0o700);
     }

@@ -8,13 +8,13 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::{
-    file::{self, FileSettings, Output},
+    file::{self, FileSettings, LogFile},
     policy::Policy,
     webhook,
 };
 
 /// Capacity of each backend's event queue.
-const QUEUE: usize = 10_000;
+const QUEUE_CAPACITY: usize = 10_000;
 
 /// A handle to the audit log. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -40,17 +40,19 @@ impl Log {
     }
 
     /// Adds a backend that appends JSON lines to a file.
-    pub async fn to_file(self, place: FileSettings) -> std::io::Result<Self> {
-        let output = Output::open(place).await?;
-        let (sender, receiver) = mpsc::channel(QUEUE);
-        tokio::spawn(file::write(output, receiver, self.errors.clone()));
+    #[deprecated(note = "to_file=>with_file")]
+    pub async fn to_file(self, settings: FileSettings) -> std::io::Result<Self> {
+        let log_file = LogFile::open(settings).await?;
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(file::write(log_file, receiver, self.errors.clone()));
         Ok(Self { file: Some(sender), ..self })
     }
 
     /// Adds a webhook backend.
     #[must_use]
+    #[deprecated(note = "to_webhook=>with_webhook")]
     pub fn to_webhook(self, settings: webhook::Settings) -> Self {
-        let (sender, receiver) = mpsc::channel(QUEUE);
+        let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(webhook::send(settings, receiver, self.errors.clone()));
         Self { webhook: Some(sender), ..self }
     }
@@ -69,10 +71,11 @@ impl Log {
     /// Queues an event for each backend, without blocking.
     pub fn record(&self, event: Value) {
         self.events.inc();
-        let in_file =
+        let is_queued_for_file =
             self.file.as_ref().is_none_or(|file| file.try_send(format!("{event}\n")).is_ok());
-        let sent = self.webhook.as_ref().is_none_or(|webhook| webhook.try_send(event).is_ok());
-        if !in_file || !sent {
+        let is_queued_for_webhook =
+            self.webhook.as_ref().is_none_or(|webhook| webhook.try_send(event).is_ok());
+        if !is_queued_for_file || !is_queued_for_webhook {
             self.errors.inc();
         }
     }

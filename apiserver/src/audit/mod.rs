@@ -17,7 +17,7 @@ pub use event::Record;
 pub use file::FileSettings;
 pub use log::Log;
 pub use policy::{Level, Policy, PolicyError, Stage};
-pub(crate) use request::{end_entry, identify, record_body, set_audit_id};
+pub(crate) use request::{ensure_audit_id, record_body, record_response, set_audit_id};
 
 #[cfg(test)]
 mod tests;

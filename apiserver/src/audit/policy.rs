@@ -78,7 +78,7 @@ struct Rule {
     resources: Vec<GroupResources>,
     namespaces: Vec<String>,
     #[serde(rename = "nonResourceURLs")]
-    paths: Vec<String>,
+    non_resource_urls: Vec<String>,
     omit_stages: Vec<Stage>,
     omit_managed_fields: Option<bool>,
 }
@@ -109,7 +109,7 @@ pub enum PolicyError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
     pub level: Level,
-    omitted: Vec<Stage>,
+    omitted_stages: Vec<Stage>,
     pub omit_managed_fields: bool,
 }
 
@@ -117,7 +117,7 @@ impl Decision {
     /// Whether an event is recorded at that stage.
     #[must_use]
     pub fn records(&self, stage: Stage) -> bool {
-        self.level > Level::None && !self.omitted.contains(&stage)
+        self.level > Level::None && !self.omitted_stages.contains(&stage)
     }
 }
 
@@ -135,7 +135,7 @@ impl Policy {
             .rules
             .iter()
             .enumerate()
-            .flat_map(|(index, rule)| rule.check(&format!("rules[{index}]")));
+            .flat_map(|(index, rule)| rule.validate(&format!("rules[{index}]")));
         let errors: Vec<String> = errors.map(|error| error.to_string()).collect();
         if errors.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(errors.join(", "))) }
     }
@@ -143,80 +143,90 @@ impl Policy {
     /// Applies the first matching rule. If none matches, the level is `None`.
     #[must_use]
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
-        let Some(rule) = self.rules.iter().find(|rule| rule.covers(user, info)) else {
+        let Some(rule) = self.rules.iter().find(|rule| rule.matches_request(user, info)) else {
             return Decision::default();
         };
         Decision {
             level: rule.level.unwrap_or_default(),
-            omitted: [self.omit_stages.as_slice(), &rule.omit_stages].concat(),
+            omitted_stages: [self.omit_stages.as_slice(), &rule.omit_stages].concat(),
             omit_managed_fields: rule.omit_managed_fields.unwrap_or(self.omit_managed_fields),
         }
     }
 }
 
-fn any_or_has(list: &[String], item: &str) -> bool {
-    list.is_empty() || list.iter().any(|own| own == item)
+fn is_empty_or_contains(list: &[String], item: &str) -> bool {
+    list.is_empty() || list.iter().any(|entry| entry == item)
 }
 
 impl Rule {
-    fn check(&self, path: &str) -> Vec<FieldError> {
+    fn validate(&self, path: &str) -> Vec<FieldError> {
         let mut errors = Vec::new();
         if self.level.is_none() {
             errors.push(FieldError::required(format!("{path}.level"), ""));
         }
-        for (index, url) in self.paths.iter().enumerate() {
-            let refuse = |detail: &str| {
+        for (index, url) in self.non_resource_urls.iter().enumerate() {
+            let invalid = |detail: &str| {
                 FieldError::invalid(format!("{path}.nonResourceURLs[{index}]"), &json!(url), detail)
             };
             if url != "*" && !url.starts_with('/') {
-                errors.push(refuse("non-resource URL rules must begin with a '/' character"));
+                errors.push(invalid("non-resource URL rules must begin with a '/' character"));
             }
             if url.strip_suffix('*').unwrap_or(url).contains('*') {
-                errors.push(refuse(
+                errors.push(invalid(
                     "non-resource URL wildcards '*' must be the final character of the rule",
                 ));
             }
         }
-        errors.extend(self.resources.iter().flat_map(|group| group.check(path)));
-        let is_of_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
-        if is_of_resources && !self.paths.is_empty() {
+        errors.extend(self.resources.iter().flat_map(|group| group.validate(path)));
+        let is_resource_rule = !self.resources.is_empty() || !self.namespaces.is_empty();
+        if is_resource_rule && !self.non_resource_urls.is_empty() {
             let detail = "rules cannot apply to both regular resources and non-resource URLs";
             errors.push(FieldError::invalid(
                 format!("{path}.nonResourceURLs"),
-                &json!(self.paths),
+                &json!(self.non_resource_urls),
                 detail,
             ));
         }
         errors
     }
 
-    fn covers(&self, user: &UserInfo, info: &RequestInfo) -> bool {
+    fn matches_request(&self, user: &UserInfo, info: &RequestInfo) -> bool {
         let groups = self.user_groups.is_empty()
             || user.groups.iter().any(|group| self.user_groups.contains(group));
-        if !any_or_has(&self.users, &user.name) || !groups || !any_or_has(&self.verbs, &info.verb) {
+        if !is_empty_or_contains(&self.users, &user.name)
+            || !groups
+            || !is_empty_or_contains(&self.verbs, &info.verb)
+        {
             return false;
         }
-        if self.namespaces.is_empty() && self.resources.is_empty() && self.paths.is_empty() {
+        if self.namespaces.is_empty()
+            && self.resources.is_empty()
+            && self.non_resource_urls.is_empty()
+        {
             return true;
         }
         if info.is_resource {
-            self.covers_resource(info)
+            self.matches_resource(info)
         } else {
-            self.paths.iter().any(|path| path_matches(path, &info.path))
+            self.non_resource_urls.iter().any(|path| path_matches(path, &info.path))
         }
     }
 
-    fn covers_resource(&self, info: &RequestInfo) -> bool {
-        if !self.paths.is_empty() && self.namespaces.is_empty() && self.resources.is_empty() {
+    fn matches_resource(&self, info: &RequestInfo) -> bool {
+        if !self.non_resource_urls.is_empty()
+            && self.namespaces.is_empty()
+            && self.resources.is_empty()
+        {
             return false;
         }
-        any_or_has(&self.namespaces, &info.namespace)
-            && (self.resources.is_empty() || self.resources.iter().any(|group| group.covers(info)))
+        is_empty_or_contains(&self.namespaces, &info.namespace)
+            && (self.resources.is_empty()
+                || self.resources.iter().any(|group| group.matches_request(info)))
     }
 }
 
 impl GroupResources {
-    fn check(&self, rule: &str) -> Vec<FieldError> {
+    fn validate(&self, rule: &str) -> Vec<FieldError> {
         let mut errors = Vec::new();
         let problems = kontiki_api::names::dns_subdomain(&self.group);
         if !matches!(self.group.as_str(), "" | "*") && !problems.is_empty() {
@@ -237,12 +247,12 @@ impl GroupResources {
         errors
     }
 
-    fn covers(&self, info: &RequestInfo) -> bool {
-        let matches = |own: &String| match own.split_once('/') {
-            None => own == "*" || *own == info.qualified_resource(),
+    fn matches_request(&self, info: &RequestInfo) -> bool {
+        let matches = |entry: &String| match entry.split_once('/') {
+            None => entry == "*" || *entry == info.qualified_resource(),
             Some((resource, "*")) => resource == info.resource,
             Some(("*", subresource)) => subresource == info.subresource,
-            Some(_) => *own == info.qualified_resource(),
+            Some(_) => *entry == info.qualified_resource(),
         };
         let names = self.resource_names.is_empty() || self.resource_names.contains(&info.name);
         let group = self.group == "*" || self.group == info.group;
@@ -328,7 +338,7 @@ rules:
         );
     }
 
-    fn of_rules(rules: &str) -> Result<Policy, PolicyError> {
+    fn parse_rules(rules: &str) -> Result<Policy, PolicyError> {
         Policy::parse(
             format!("{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{rules}]}}").as_bytes(),
         )
@@ -337,7 +347,7 @@ rules:
     #[test]
     fn wildcard_matches_every_api_group() {
         let policy =
-            of_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}")
+            parse_rules("{level: Request, resources: [{group: '*', resources: ['*/scale']}]}")
                 .unwrap();
         let info = RequestInfo::parse(
             &Method::PUT,
@@ -348,7 +358,7 @@ rules:
 
     #[test]
     fn invalid_rules_are_rejected() {
-        for (rules, words) in [
+        for (rules, expected) in [
             ("", "loaded illegal policy with 0 rules"),
             ("{level: None, users: [a]}, {verbs: [delete]}", "rules[1].level: Required value"),
             ("{level: Metadata, nonResourceURLs: [metrics]}", "must begin with a '/'"),
@@ -363,8 +373,8 @@ rules:
                 "requires at least one resource",
             ),
         ] {
-            let refusal = of_rules(rules).unwrap_err().to_string();
-            assert!(refusal.contains(words), "{rules}: {refusal}");
+            let message = parse_rules(rules).unwrap_err().to_string();
+            assert!(message.contains(expected), "{rules}: {message}");
         }
     }
 

@@ -24,34 +24,36 @@ use crate::{
 
 /// The request ID header. The response and the audit log carry the same ID, which the client may
 /// supply.
-const ID: HeaderName = HeaderName::from_static("audit-id");
+const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 /// Maximum length of a client-supplied ID, in bytes.
 const ID_BYTES_MAX: usize = 64;
 
 /// Makes sure that a request has an identifier, and returns it.
-pub(crate) fn identify(headers: &mut HeaderMap) -> HeaderValue {
-    if let Some(sent) = headers.get(ID).filter(|sent| (1..=ID_BYTES_MAX).contains(&sent.len())) {
-        return sent.clone();
+pub(crate) fn ensure_audit_id(headers: &mut HeaderMap) -> HeaderValue {
+    if let Some(supplied) =
+        headers.get(AUDIT_ID).filter(|supplied| (1..=ID_BYTES_MAX).contains(&supplied.len()))
+    {
+        return supplied.clone();
     }
-    let mut letters = uuid::Uuid::encode_buffer();
-    let text = uuid::Uuid::new_v4().hyphenated().encode_lower(&mut letters);
+    let mut buffer = uuid::Uuid::encode_buffer();
+    let text = uuid::Uuid::new_v4().hyphenated().encode_lower(&mut buffer);
     let mut id = HeaderValue::from_str(text).unwrap_or(HeaderValue::from_static("unknown"));
     // IDs are unique, so keep them out of the HPACK table, where they would evict reusable headers.
     id.set_sensitive(true);
-    headers.insert(ID, id.clone());
+    headers.insert(AUDIT_ID, id.clone());
     id
 }
 
 /// Sets the `Audit-Id` response header, unless it is already present.
 pub(crate) fn set_audit_id(response: &mut Response<Body>, id: HeaderValue) {
-    response.headers_mut().entry(ID).or_insert(id);
+    response.headers_mut().entry(AUDIT_ID).or_insert(id);
 }
 
 impl ApiServer {
     /// Opens a request's audit entry, unless auditing is off or its level is `None`.
-    pub(crate) fn begin_entry(&self, call: &Call) -> Option<Arc<Entry>> {
+    pub(crate) fn open_audit_entry(&self, call: &Call) -> Option<Arc<Entry>> {
         let log = self.options.audit.as_ref()?;
-        let info = named(&call.info);
+        let info = with_selected_name(&call.info);
         let decision = log.policy().decide(&call.user, &info);
         if decision.level == Level::None {
             return None;
@@ -70,18 +72,20 @@ impl ApiServer {
         status: &Status,
     ) {
         let Some(log) = &self.options.audit else { return };
-        let nobody = UserInfo::default();
-        let info = named(info);
-        let decision = log.policy().decide(&nobody, &info);
+        let no_user = UserInfo::default();
+        let info = with_selected_name(info);
+        let decision = log.policy().decide(&no_user, &info);
         if decision.level == Level::None {
             return;
         }
         let entry = Entry::open(
-            Record::new(decision, &nobody, &info, headers, peer, Timestamp::now()),
+            Record::new(decision, &no_user, &info, headers, peer, Timestamp::now()),
             log.clone(),
         );
-        entry
-            .record_status(&Status { message: attempted(headers).to_owned(), ..Status::default() });
+        entry.record_status(&Status {
+            message: failure_message(headers).to_owned(),
+            ..Status::default()
+        });
         entry.record_response(
             StatusCode::from_u16(status.code).unwrap_or(StatusCode::UNAUTHORIZED),
             None,
@@ -91,7 +95,7 @@ impl ApiServer {
 
 /// Sets the object name as authorization does: a `metadata.name` field selector counts as reading
 /// that object.
-fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
+fn with_selected_name(info: &RequestInfo) -> Cow<'_, RequestInfo> {
     if info.parameter("fieldSelector").is_empty() {
         return Cow::Borrowed(info);
     }
@@ -101,19 +105,19 @@ fn named(info: &RequestInfo) -> Cow<'_, RequestInfo> {
 /// Records the request body if the audit level is `Request` or higher.
 pub(crate) fn record_body(call: &Call) {
     if let Some(entry) = call.audit_entry.as_ref().filter(|entry| entry.level() >= Level::Request)
-        && let Some(sent) = body::parse_raw(call)
+        && let Some(body_value) = body::parse_raw(call)
     {
-        entry.sent(sent, call.body.len());
+        entry.sent(body_value, call.body.len());
     }
 }
 
 /// The failure message for the authentication scheme that the client attempted.
-fn attempted(headers: &HeaderMap) -> &'static str {
-    let shown = headers
+fn failure_message(headers: &HeaderMap) -> &'static str {
+    let authorization = headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    match shown.split_once(' ').map(|(scheme, _)| scheme.to_ascii_lowercase()).as_deref() {
+    match authorization.split_once(' ').map(|(scheme, _)| scheme.to_ascii_lowercase()).as_deref() {
         Some("bearer") => "Authentication failed, attempted: bearer",
         Some("basic") => "Authentication failed, attempted: basic",
         _ => "Authentication failed, no credentials provided",
@@ -121,12 +125,12 @@ fn attempted(headers: &HeaderMap) -> &'static str {
 }
 
 /// Records the response in the audit entry. A streaming response keeps the entry open.
-pub(crate) async fn end_entry(
+pub(crate) async fn record_response(
     entry: Arc<Entry>,
     call: &Call,
-    answer: Response<Body>,
+    response: Response<Body>,
 ) -> Response<Body> {
-    let (head, body) = answer.into_parts();
+    let (head, body) = response.into_parts();
     if call.info.is_long_running() || head.status == StatusCode::SWITCHING_PROTOCOLS {
         entry.record_response(head.status, None);
         entry.response_started();
@@ -140,14 +144,14 @@ pub(crate) async fn end_entry(
         entry.record_response(head.status, None);
         return Response::from_parts(head, body);
     }
-    let (seen, body) = look_ahead(body).await;
-    let recorded = match seen {
-        Seen::Whole(bytes) => read(&head.headers, &bytes),
-        Seen::TooLong => {
+    let (buffered, body) = buffer_body(body).await;
+    let recorded = match buffered {
+        BufferedBody::Complete(bytes) => decode_body(&head.headers, &bytes),
+        BufferedBody::TooLong => {
             entry.truncated();
             None
         }
-        Seen::BrokenOff => None,
+        BufferedBody::Failed => None,
     };
     entry.record_response(head.status, recorded);
     Response::from_parts(head, body)
@@ -155,43 +159,44 @@ pub(crate) async fn end_entry(
 
 /// The result of buffering a response body for the audit log.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen {
-    Whole(Bytes),
+enum BufferedBody {
+    Complete(Bytes),
     TooLong,
-    BrokenOff,
+    Failed,
 }
 
 /// Buffers a body up to the audit size limit. Also returns an equivalent body for the client,
 /// including any stream error.
-async fn look_ahead(mut body: Body) -> (Seen, Body) {
+async fn buffer_body(mut body: Body) -> (BufferedBody, Body) {
     if body.size_hint().lower() > BODY_BYTES_MAX as u64 {
-        return (Seen::TooLong, body);
+        return (BufferedBody::TooLong, body);
     }
-    let mut begun = Vec::new();
-    while begun.len() <= BODY_BYTES_MAX {
+    let mut buffered = Vec::new();
+    while buffered.len() <= BODY_BYTES_MAX {
         match body.frame().await {
-            Some(Ok(frame)) => begun.extend_from_slice(&frame.into_data().unwrap_or_default()),
+            Some(Ok(frame)) => buffered.extend_from_slice(&frame.into_data().unwrap_or_default()),
             Some(Err(error)) => {
-                let frames = stream::iter([Ok(Frame::data(Bytes::from(begun))), Err(error)]);
-                return (Seen::BrokenOff, StreamBody::new(frames).boxed_unsync());
+                let frames = stream::iter([Ok(Frame::data(Bytes::from(buffered))), Err(error)]);
+                return (BufferedBody::Failed, StreamBody::new(frames).boxed_unsync());
             }
             None => {
-                let whole = Bytes::from(begun);
-                return (Seen::Whole(whole.clone()), response::full(whole));
+                let bytes = Bytes::from(buffered);
+                return (BufferedBody::Complete(bytes.clone()), response::full(bytes));
             }
         }
     }
-    let frames = stream::iter([Ok(Frame::data(Bytes::from(begun)))]).chain(BodyStream::new(body));
-    (Seen::TooLong, StreamBody::new(frames).boxed_unsync())
+    let frames =
+        stream::iter([Ok(Frame::data(Bytes::from(buffered)))]).chain(BodyStream::new(body));
+    (BufferedBody::TooLong, StreamBody::new(frames).boxed_unsync())
 }
 
 /// Decodes a Protobuf, YAML or JSON response body.
-fn read(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
-    let written_in =
+fn decode_body(headers: &HeaderMap, body: &Bytes) -> Option<Value> {
+    let content_type =
         headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if written_in.starts_with(protobuf::MEDIA_TYPE) {
+    if content_type.starts_with(protobuf::MEDIA_TYPE) {
         protobuf::decode(body).ok()
-    } else if written_in.contains("yaml") {
+    } else if content_type.contains("yaml") {
         kontiki_yaml::decode(body).ok().map(|document| document.value)
     } else {
         serde_json::from_slice(body).ok()
@@ -210,8 +215,8 @@ mod tests {
     async fn response_body_error_is_propagated_to_client() {
         let frames =
             stream::iter([Ok(Frame::data(Bytes::from_static(b"{"))), Err(BodyError::from("gone"))]);
-        let (seen, mut body) = look_ahead(StreamBody::new(frames).boxed_unsync()).await;
-        assert_eq!(seen, Seen::BrokenOff);
+        let (buffered, mut body) = buffer_body(StreamBody::new(frames).boxed_unsync()).await;
+        assert_eq!(buffered, BufferedBody::Failed);
         assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "{");
         assert_eq!(body.frame().await.unwrap().unwrap_err().to_string(), "gone");
     }
@@ -220,11 +225,12 @@ mod tests {
     async fn oversized_response_is_streamed_intact_without_full_buffering() {
         let chunks =
             || stream::iter([b'a', b'b', b'c'].map(|byte| Bytes::from(vec![byte; BODY_BYTES_MAX])));
-        let (seen, _) =
-            look_ahead(response::stream(chunks().chain(stream::pending()))).now_or_never().unwrap();
-        assert_eq!(seen, Seen::TooLong);
-        let (_, body) = look_ahead(response::stream(chunks())).await;
-        let sent: Vec<Bytes> = chunks().collect().await;
-        assert_eq!(BodyExt::collect(body).await.unwrap().to_bytes(), sent.concat());
+        let (buffered, _) = buffer_body(response::stream(chunks().chain(stream::pending())))
+            .now_or_never()
+            .unwrap();
+        assert_eq!(buffered, BufferedBody::TooLong);
+        let (_, body) = buffer_body(response::stream(chunks())).await;
+        let body_value: Vec<Bytes> = chunks().collect().await;
+        assert_eq!(BodyExt::collect(body).await.unwrap().to_bytes(), body_value.concat());
     }
 }

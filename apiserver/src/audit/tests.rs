@@ -11,26 +11,26 @@ const POLICY: &str = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [R
                       rules: [{level: None, users: [system:apiserver]}, {level: RequestResponse, \
                       resources: [{group: '', resources: [configmaps]}]}, {level: Metadata}]}";
 
-struct Recorded {
+struct AuditedServer {
     handle: Handle,
     directory: tempfile::TempDir,
 }
 
-async fn recorded() -> Recorded {
-    recorded_by(POLICY).await
+async fn start_server() -> AuditedServer {
+    start_server_with(POLICY).await
 }
 
-async fn recorded_by(policy: &str) -> Recorded {
+async fn start_server_with(policy: &str) -> AuditedServer {
     let directory = tempfile::tempdir().unwrap();
-    let place = FileSettings::new(directory.path().join("audit.log"));
-    let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(place).await.unwrap();
+    let settings = FileSettings::new(directory.path().join("audit.log"));
+    let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(settings).await.unwrap();
     let handle =
         testing::server_with(crate::service::Options { audit: Some(log), ..testing::options() })
             .await;
-    Recorded { handle, directory }
+    AuditedServer { handle, directory }
 }
 
-impl Recorded {
+impl AuditedServer {
     /// Waits until the log has `count` events and returns them.
     async fn events(&self, count: usize) -> Vec<Value> {
         let path = self.directory.path().join("audit.log");
@@ -43,7 +43,7 @@ impl Recorded {
         .await
     }
 
-    async fn ask(
+    async fn request_as(
         &self,
         user: &UserInfo,
         method: Method,
@@ -54,23 +54,24 @@ impl Recorded {
     }
 }
 
-fn master() -> UserInfo {
+fn admin() -> UserInfo {
     UserInfo::authenticated("jane", ["system:masters"])
 }
 
 #[tokio::test]
 async fn requests_are_logged_as_json_lines() {
-    let log = recorded().await;
-    let map = json!({
+    let log = start_server().await;
+    let config_map = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": {"name": "a"},
         "data": {"k": "v"},
     });
-    let (code, body) =
-        log.ask(&master(), Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
+    let (code, body) = log
+        .request_as(&admin(), Method::POST, "/api/v1/namespaces/default/configmaps", &config_map)
+        .await;
     assert_eq!(code, StatusCode::CREATED, "{body}");
-    log.ask(&master(), Method::GET, "/version", &json!(null)).await;
+    log.request_as(&admin(), Method::GET, "/version", &json!(null)).await;
     let lines = log.events(2).await;
     let created = &lines[0];
     assert_eq!(
@@ -102,21 +103,27 @@ async fn requests_are_logged_as_json_lines() {
 
 #[tokio::test]
 async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
-    let log = recorded().await;
+    let log = start_server().await;
     let path = "/api/v1/namespaces/default/configmaps";
-    let send = async |method: Method, path: &str, media: &str, body: String| {
+    let send = async |method: Method, path: &str, media_type: &str, body: String| {
         let request = Request::builder()
             .method(method)
             .uri(path)
-            .header("content-type", media)
+            .header("content-type", media_type)
             .body(body.into())
             .unwrap();
-        let answer = log.handle.call(master(), request).await;
-        assert!(answer.status().is_success(), "{path}: {}", answer.status());
+        let response = log.handle.call(admin(), request).await;
+        assert!(response.status().is_success(), "{path}: {}", response.status());
     };
-    let map = |value: &str| json!({"metadata": {"name": "a"}, "data": {"k": value}}).to_string();
-    send(Method::POST, path, "application/json", format!("{}{}", " ".repeat(300 << 10), map("v")))
-        .await;
+    let config_map =
+        |value: &str| json!({"metadata": {"name": "a"}, "data": {"k": value}}).to_string();
+    send(
+        Method::POST,
+        path,
+        "application/json",
+        format!("{}{}", " ".repeat(300 << 10), config_map("v")),
+    )
+    .await;
     send(
         Method::PATCH,
         &format!("{path}/a"),
@@ -124,9 +131,14 @@ async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
         json!({"data": {"k": "w"}}).to_string(),
     )
     .await;
-    let steps = json!([{"op": "remove", "path": "/data/k"}]);
-    send(Method::PATCH, &format!("{path}/a"), "application/json-patch+json", steps.to_string())
-        .await;
+    let operations = json!([{"op": "remove", "path": "/data/k"}]);
+    send(
+        Method::PATCH,
+        &format!("{path}/a"),
+        "application/json-patch+json",
+        operations.to_string(),
+    )
+    .await;
     let applied = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}, data: {l: x}}".to_owned();
     send(
         Method::PATCH,
@@ -135,11 +147,12 @@ async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
         applied,
     )
     .await;
-    send(Method::PUT, &format!("{path}/a"), "application/json", map(&"v".repeat(300 << 10))).await;
+    send(Method::PUT, &format!("{path}/a"), "application/json", config_map(&"v".repeat(300 << 10)))
+        .await;
     let events = log.events(5).await;
     let sent = |index: usize| &events[index]["requestObject"];
     assert_eq!((&sent(0)["data"]["k"], &sent(1)["data"]["k"]), (&json!("v"), &json!("w")));
-    assert_eq!((sent(2), &sent(3)["data"]["l"]), (&steps, &json!("x")));
+    assert_eq!((sent(2), &sent(3)["data"]["l"]), (&operations, &json!("x")));
     let truncated =
         |index: usize| events[index]["annotations"].get("audit.k8s.io/truncated").cloned();
     assert_eq!(
@@ -151,51 +164,63 @@ async fn patch_bodies_are_logged_and_whitespace_does_not_cause_truncation() {
 
 #[tokio::test]
 async fn denials_and_admission_annotations_are_logged() {
-    let log = recorded().await;
-    let nobody = UserInfo::authenticated("joe", [""; 0]);
-    log.ask(&nobody, Method::GET, "/api/v1/namespaces/default/secrets/a", &json!(null)).await;
+    let log = start_server().await;
+    let unprivileged = UserInfo::authenticated("joe", [""; 0]);
+    log.request_as(
+        &unprivileged,
+        Method::GET,
+        "/api/v1/namespaces/default/secrets/a",
+        &json!(null),
+    )
+    .await;
     let labels = json!({"pod-security.kubernetes.io/audit": "baseline"});
-    log.ask(
-        &master(),
+    log.request_as(
+        &admin(),
         Method::POST,
         "/api/v1/namespaces",
         &json!({"metadata": {"name": "a", "labels": labels}}),
     )
     .await;
-    let account = json!({"metadata": {"name": "default"}});
-    log.ask(&UserInfo::apiserver(), Method::POST, "/api/v1/namespaces/a/serviceaccounts", &account)
-        .await;
+    let service_account = json!({"metadata": {"name": "default"}});
+    log.request_as(
+        &UserInfo::apiserver(),
+        Method::POST,
+        "/api/v1/namespaces/a/serviceaccounts",
+        &service_account,
+    )
+    .await;
     let pod = json!({
         "metadata": {"name": "p"},
         "spec": {"hostPID": true, "containers": [{"name": "c", "image": "a"}]},
     });
-    let (code, body) = log.ask(&master(), Method::POST, "/api/v1/namespaces/a/pods", &pod).await;
+    let (code, body) =
+        log.request_as(&admin(), Method::POST, "/api/v1/namespaces/a/pods", &pod).await;
     assert_eq!(code, StatusCode::CREATED, "{body}");
     let events = log.events(3).await;
-    let refused = &events[0];
+    let denied = &events[0];
     assert_eq!(
-        (&refused["responseStatus"]["reason"], &refused["responseStatus"]["code"]),
+        (&denied["responseStatus"]["reason"], &denied["responseStatus"]["code"]),
         (&json!("Forbidden"), &json!(403))
     );
     assert!(
-        refused["responseStatus"]["message"].as_str().unwrap().contains("cannot get resource"),
-        "{refused}"
+        denied["responseStatus"]["message"].as_str().unwrap().contains("cannot get resource"),
+        "{denied}"
     );
-    assert_eq!(refused["annotations"]["authorization.k8s.io/decision"], "forbid");
-    let noted = &events[2]["annotations"];
-    assert_eq!(noted["pod-security.kubernetes.io/enforce-policy"], "privileged:latest");
+    assert_eq!(denied["annotations"]["authorization.k8s.io/decision"], "forbid");
+    let annotations = &events[2]["annotations"];
+    assert_eq!(annotations["pod-security.kubernetes.io/enforce-policy"], "privileged:latest");
     let violations =
         "would violate PodSecurity \"baseline:latest\": host namespaces (hostPID=true)";
-    assert_eq!(noted["pod-security.kubernetes.io/audit-violations"], violations);
+    assert_eq!(annotations["pod-security.kubernetes.io/audit-violations"], violations);
 }
 
 #[tokio::test]
 async fn watch_is_logged_at_response_started_and_response_complete() {
-    let log = recorded().await;
+    let log = start_server().await;
     let request = Request::get("/api/v1/namespaces/default/secrets?watch=true")
         .body(bytes::Bytes::new())
         .unwrap();
-    let watch = log.handle.call(master(), request).await;
+    let watch = log.handle.call(admin(), request).await;
     assert_eq!(log.events(1).await[0]["stage"], "ResponseStarted");
     drop(watch);
     let events = log.events(2).await;
@@ -208,9 +233,9 @@ async fn watch_is_logged_at_response_started_and_response_complete() {
 
 #[tokio::test]
 async fn impersonated_user_and_constraint_are_logged() {
-    let log = recorded().await;
+    let log = start_server().await;
     let post = async |path: &str, object: Value| {
-        log.ask(&UserInfo::apiserver(), Method::POST, path, &object).await
+        log.request_as(&UserInfo::apiserver(), Method::POST, path, &object).await
     };
     let rules = json!([
         {
@@ -232,9 +257,9 @@ async fn impersonated_user_and_constraint_are_logged() {
     let binding = json!({"metadata": {"name": name}, "subjects": [subject], "roleRef": role});
     post(&format!("/apis/{group}/v1/clusterrolebindings"), binding).await;
     let joe = UserInfo::authenticated("joe", [""; 0]);
-    for (other, more) in [("ann", None), ("ann", Some("7"))] {
+    for (other, extra_uid) in [("ann", None), ("ann", Some("7"))] {
         let mut request = Request::get("/version").header("impersonate-user", other);
-        if let Some(uid) = more {
+        if let Some(uid) = extra_uid {
             request = request.header("impersonate-uid", uid);
         }
         log.handle.call(joe.clone(), request.body(bytes::Bytes::new()).unwrap()).await;
@@ -258,7 +283,7 @@ async fn impersonated_user_and_constraint_are_logged() {
 
 #[tokio::test]
 async fn failed_authentication_is_logged() {
-    let log = recorded().await;
+    let log = start_server().await;
     let info = crate::request::RequestInfo::parse(&Method::GET, &"/api/v1/pods".parse().unwrap());
     let headers =
         [(http::header::AUTHORIZATION, "Bearer x".parse().unwrap())].into_iter().collect();
@@ -276,7 +301,7 @@ async fn failed_authentication_is_logged() {
 
 #[tokio::test]
 async fn webhook_annotation_index_counts_non_matching_webhooks() {
-    let log = recorded().await;
+    let log = start_server().await;
     let hook = |plural: &str| {
         let rules = json!([{
             "operations": ["CREATE"],
@@ -297,7 +322,7 @@ async fn webhook_annotation_index_counts_non_matching_webhooks() {
         [("a", json!([hook("pods")])), ("b", json!([hook("secrets"), hook("configmaps")]))]
     {
         let path = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
-        log.ask(
+        log.request_as(
             &UserInfo::apiserver(),
             Method::POST,
             path,
@@ -306,18 +331,18 @@ async fn webhook_annotation_index_counts_non_matching_webhooks() {
         .await;
     }
     log.handle.server().storage.catch_up().await.unwrap();
-    log.ask(
-        &master(),
+    log.request_as(
+        &admin(),
         Method::POST,
         "/api/v1/namespaces/default/configmaps",
         &json!({"metadata": {"name": "m"}}),
     )
     .await;
-    let noted = &log.events(1).await[0]["annotations"];
+    let annotations = &log.events(1).await[0]["annotations"];
     assert_eq!(
-        noted["failed-open.mutation.webhook.admission.k8s.io/round_0_index_2"],
+        annotations["failed-open.mutation.webhook.admission.k8s.io/round_0_index_2"],
         "configmaps.example.com",
-        "{noted}"
+        "{annotations}"
     );
 }
 
@@ -326,11 +351,11 @@ async fn name_field_selector_is_audited_as_read_of_that_object() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], \
                   rules: [{level: Metadata, resources: [{resources: [secrets], resourceNames: \
                   [a]}]}]}";
-    let log = recorded_by(policy).await;
+    let log = start_server_with(policy).await;
     for name in ["b", "a"] {
         let path =
             format!("/api/v1/namespaces/default/secrets?fieldSelector=metadata.name%3D{name}");
-        log.ask(&master(), Method::GET, &path, &json!(null)).await;
+        log.request_as(&admin(), Method::GET, &path, &json!(null)).await;
     }
     let events = log.events(1).await;
     assert_eq!(
@@ -341,14 +366,14 @@ async fn name_field_selector_is_audited_as_read_of_that_object() {
 
 #[tokio::test]
 async fn event_has_raw_uri_source_ips_and_truncated_user_agent() {
-    let log = recorded().await;
+    let log = start_server().await;
     let uri = "/api/v1/namespaces/default/pods/p/exec?command=a%26container%3Db&command=%2Fc";
     let request = Request::get(uri)
         .header("user-agent", "x".repeat(100_000))
         .header("x-forwarded-for", "10.0.0.7, nobody, 10.0.0.8")
         .header("x-real-ip", "10.0.0.7")
         .extension("10.0.0.9:1234".parse::<std::net::SocketAddr>().unwrap());
-    log.handle.call(master(), request.body(bytes::Bytes::new()).unwrap()).await;
+    log.handle.call(admin(), request.body(bytes::Bytes::new()).unwrap()).await;
     let events = log.events(2).await;
     assert_eq!(events[1]["requestURI"], uri);
     assert_eq!(events[1]["userAgent"], format!("{}...TRUNCATED", "x".repeat(1024)));
@@ -359,17 +384,22 @@ async fn event_has_raw_uri_source_ips_and_truncated_user_agent() {
 async fn omit_managed_fields_applies_to_lists_and_tables() {
     let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitStages: [RequestReceived], \
                   omitManagedFields: true, rules: [{level: RequestResponse, users: [jane]}]}";
-    let log = recorded_by(policy).await;
+    let log = start_server_with(policy).await;
     let path = "/api/v1/namespaces/default/configmaps";
-    let map = json!({"metadata": {"name": "a"}, "data": {"k": "v"}});
-    let (_, made) = log
-        .ask(&UserInfo::apiserver(), Method::POST, &format!("{path}?fieldManager=m"), &map)
+    let config_map = json!({"metadata": {"name": "a"}, "data": {"k": "v"}});
+    let (_, created) = log
+        .request_as(
+            &UserInfo::apiserver(),
+            Method::POST,
+            &format!("{path}?fieldManager=m"),
+            &config_map,
+        )
         .await;
-    assert!(made["metadata"]["managedFields"].is_array(), "{made}");
+    assert!(created["metadata"]["managedFields"].is_array(), "{created}");
     for accept in ["application/json", "application/json;as=Table;v=v1;g=meta.k8s.io"] {
         let request =
             Request::get(path).header("accept", accept).body(bytes::Bytes::new()).unwrap();
-        log.handle.call(master(), request).await;
+        log.handle.call(admin(), request).await;
     }
     let events = log.events(2).await;
     for object in [

@@ -13,7 +13,7 @@ use tokio::{
 use crate::outbound::kubeconfig::Server;
 
 /// Timeout of one webhook request.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delivery attempts before a batch is dropped.
 const ATTEMPTS: u32 = 5;
 
@@ -22,16 +22,19 @@ const ATTEMPTS: u32 = 5;
 pub struct Settings {
     pub server: Server,
     /// Maximum number of events per batch.
+    #[deprecated(note = "batch_max=>batch_max_size")]
     pub batch_max: usize,
     /// Maximum time to wait for a batch to fill.
+    #[deprecated(note = "wait_max=>batch_max_wait")]
     pub wait_max: Duration,
     /// Initial retry backoff; grows by a factor of 1.5.
+    #[deprecated(note = "pause=>initial_backoff")]
     pub pause: Duration,
 }
 
 /// Sends batches until all senders are dropped.
 pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors: Counter) {
-    while let Some(batch) = next(&mut events, settings.batch_max, settings.wait_max).await {
+    while let Some(batch) = next_batch(&mut events, settings.batch_max, settings.wait_max).await {
         let count = batch.len();
         let list = json!({
             "kind": "EventList",
@@ -51,22 +54,22 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
 }
 
 async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
-    let mut pause = settings.pause;
+    let mut backoff = settings.pause;
     for _ in 1..ATTEMPTS {
-        match settings.server.post(list, DEADLINE).await {
+        match settings.server.post(list, REQUEST_TIMEOUT).await {
             Ok(_) => return Ok(()),
             Err(error) => {
                 tracing::debug!(error = format!("{error:#}"), "cannot send audit events; retrying")
             }
         }
-        tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
-        pause = pause.mul_f64(1.5);
+        tokio::time::sleep(backoff.mul_f64(rand::random_range(1.0..1.2))).await;
+        backoff = backoff.mul_f64(1.5);
     }
-    settings.server.post(list, DEADLINE).await.map(drop)
+    settings.server.post(list, REQUEST_TIMEOUT).await.map(drop)
 }
 
 /// Collects the next batch; `None` once the channel is closed and empty.
-async fn next(
+async fn next_batch(
     events: &mut mpsc::Receiver<Value>,
     batch_max: usize,
     wait_max: Duration,
@@ -99,13 +102,13 @@ mod tests {
 
     #[tokio::test]
     async fn events_are_batched_and_retried() {
-        let (seen, mut lists) = mpsc::channel(8);
+        let (batches, mut lists) = mpsc::channel(8);
         let webhook = Extension::start(&["localhost"], None, move |request: Request<Bytes>| {
-            let seen = seen.clone();
+            let batches = batches.clone();
             async move {
                 let list: Value = serde_json::from_slice(request.body()).unwrap();
-                let is_first = seen.capacity() == seen.max_capacity();
-                seen.send(list["items"].clone()).await.unwrap();
+                let is_first = batches.capacity() == batches.max_capacity();
+                batches.send(list["items"].clone()).await.unwrap();
                 answer_json(if is_first { 503 } else { 200 }, &json!({}))
             }
         })
@@ -124,10 +127,10 @@ mod tests {
             errors.clone(),
         )
         .await;
-        let mut all = Vec::new();
+        let mut received = Vec::new();
         while let Ok(list) = lists.try_recv() {
-            all.push(list);
+            received.push(list);
         }
-        assert_eq!((all, errors.get()), (vec![json!([1, 2]), json!([1, 2]), json!([3])], 0));
+        assert_eq!((received, errors.get()), (vec![json!([1, 2]), json!([1, 2]), json!([3])], 0));
     }
 }

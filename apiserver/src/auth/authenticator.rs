@@ -35,7 +35,7 @@ use crate::{audit::EarlyAnnotations, settings::Settings};
 const INVALIDATED: &str = "service account token has been invalidated";
 
 /// Audit annotation for the use of a token that should have been renewed.
-const STALE: &str = "authentication.k8s.io/stale-token";
+const STALE_TOKEN_ANNOTATION: &str = "authentication.k8s.io/stale-token";
 
 /// A token authentication failure.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +43,7 @@ pub enum TokenError {
     /// The token is invalid; holds the reason, for logs and TokenReviews.
     Invalid(Cow<'static, str>),
     /// A lookup failed, so the token's validity is unknown.
-    Unknown(Box<Status>),
+    Unavailable(Box<Status>),
 }
 
 impl TokenError {
@@ -53,12 +53,13 @@ impl TokenError {
 
     /// A 503, because a 401 would make the client discard a token that may be valid.
     pub(super) fn unavailable(cause: &str) -> Self {
-        Self::Unknown(Box::new(
+        Self::Unavailable(Box::new(
             Status::service_unavailable(format!("cannot verify the token yet: {cause}"))
                 .with_retry_after(1),
         ))
     }
 
+    #[deprecated(note = "unknown=>lookup_failed")]
     fn unknown(status: Status) -> Self {
         Self::unavailable(&status.message)
     }
@@ -84,12 +85,13 @@ pub struct Authenticated {
     /// Warning to add to the response.
     pub warning: Option<&'static str>,
     /// Audit annotations.
+    #[deprecated(note = "notes=>audit_annotations")]
     pub notes: EarlyAnnotations,
     pub credential: Credential,
 }
 
 impl Authenticated {
-    fn by(credential: Credential, user: UserInfo) -> Self {
+    fn with_credential(credential: Credential, user: UserInfo) -> Self {
         Self { credential, ..user.into() }
     }
 }
@@ -107,11 +109,12 @@ impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
 
 /// A validated ServiceAccount token.
 #[derive(Clone, Debug)]
-pub struct Token {
+pub struct ServiceAccountToken {
     pub claims: Arc<Claims>,
     /// Warning to add to the response.
     pub warning: Option<&'static str>,
     /// Audit annotations.
+    #[deprecated(note = "notes=>audit_annotations")]
     pub notes: EarlyAnnotations,
 }
 
@@ -133,6 +136,7 @@ pub struct Authenticator {
     has_controllers: bool,
     /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
     /// extension is disabled.
+    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
     extended_token_life: Option<Duration>,
     /// Static tokens.
     token_file: TokenFile,
@@ -187,6 +191,7 @@ impl Authenticator {
 
     /// Applies the server's authentication settings.
     #[must_use]
+    #[deprecated(note = "with=>with_settings")]
     pub fn with(mut self, settings: &Settings) -> Self {
         self.anonymous.clone_from(&settings.anonymous);
         self.bootstrap_tokens = settings.bootstrap_tokens;
@@ -225,6 +230,7 @@ impl Authenticator {
     /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
     /// extension is disabled.
     #[must_use]
+    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
     pub fn extended_token_life(&self) -> Option<Duration> {
         self.extended_token_life
     }
@@ -254,23 +260,23 @@ impl Authenticator {
         headers: &HeaderMap,
         now: Timestamp,
     ) -> Result<Authenticated, Status> {
-        let has_ended = peer.has_ended(now);
+        let has_expired = peer.has_ended(now);
         if let Some(front_proxy) =
-            self.front_proxy.as_ref().filter(|_| peer.is_front_proxy && !has_ended)
+            self.front_proxy.as_ref().filter(|_| peer.is_front_proxy && !has_expired)
             && let Some(user) = front_proxy.headers.user(headers)
         {
             return Ok(user.into());
         }
-        if let Some(user) = peer.user.as_ref().filter(|_| !has_ended) {
-            if let Some(ends) = peer.ends {
-                self.metrics.certificates.observe(ends.duration_since(now).as_secs_f64());
+        if let Some(user) = peer.user.as_ref().filter(|_| !has_expired) {
+            if let Some(expires_at) = peer.ends {
+                self.metrics.certificates.observe(expires_at.duration_since(now).as_secs_f64());
             }
             return Ok(Arc::clone(user).into());
         }
         let Some(token) = presented_token(headers)? else {
             // An expired or untrusted certificate is rejected, not treated as anonymous.
-            let refused = has_ended || peer.is_untrusted || !self.anonymous.admits(path);
-            return if refused {
+            let is_rejected = has_expired || peer.is_untrusted || !self.anonymous.admits(path);
+            return if is_rejected {
                 Err(Status::unauthorized())
             } else {
                 Ok(UserInfo::anonymous().into())
@@ -281,7 +287,7 @@ impl Authenticator {
                 tracing::debug!(%reason, "rejected a bearer token");
                 Status::unauthorized()
             }
-            TokenError::Unknown(status) => *status,
+            TokenError::Unavailable(status) => *status,
         })
     }
 
@@ -291,30 +297,32 @@ impl Authenticator {
         token: &str,
         now: Timestamp,
     ) -> Result<Authenticated, TokenError> {
-        if let Some(result) = self.user_of(token, now).await {
+        if let Some(result) = self.authenticate_user_token(token, now).await {
             return result;
         }
         match self.token(token, &self.audiences, now).await {
-            Ok(Token { claims, warning, notes }) => Ok(Authenticated {
+            Ok(ServiceAccountToken { claims, warning, notes: annotations }) => Ok(Authenticated {
                 user: claims.user().into(),
                 warning,
-                notes,
+                notes: annotations,
                 credential: Credential::ServiceAccount(claims),
             }),
             Err(invalid @ TokenError::Invalid(_)) => {
                 match self.webhook_user(token, &self.audiences).await {
-                    Ok(known) => known
-                        .map(|known| Authenticated::by(Credential::Webhook, known.user))
+                    Ok(reviewed) => reviewed
+                        .map(|reviewed| {
+                            Authenticated::with_credential(Credential::Webhook, reviewed.user)
+                        })
                         .ok_or(invalid),
-                    Err(status) => Err(TokenError::Unknown(Box::new(status))),
+                    Err(status) => Err(TokenError::Unavailable(Box::new(status))),
                 }
             }
-            Err(unknown) => Err(unknown),
+            Err(unavailable) => Err(unavailable),
         }
     }
 
     /// Authenticates a static, bootstrap or OIDC token; `None` for any other token.
-    pub async fn user_of(
+    pub async fn authenticate_user_token(
         &self,
         token: &str,
         now: Timestamp,
@@ -328,13 +336,15 @@ impl Authenticator {
         {
             return Some(
                 result
-                    .map(|user| Authenticated::by(Credential::BootstrapToken, user))
+                    .map(|user| Authenticated::with_credential(Credential::BootstrapToken, user))
                     .map_err(TokenError::unknown),
             );
         }
         for issuer in self.openid.as_ref()?.now().iter() {
             if let Some(result) = issuer.user(token, now).await {
-                return Some(result.map(|user| Authenticated::by(Credential::OpenId, user)));
+                return Some(
+                    result.map(|user| Authenticated::with_credential(Credential::OpenId, user)),
+                );
             }
         }
         None
@@ -354,7 +364,7 @@ impl Authenticator {
         let Some(webhook) = &self.webhook else { return Ok(None) };
         match webhook.user(token, audiences, &self.audiences).await {
             Ok(user) => Ok(Some(user)),
-            Err(TokenError::Unknown(status))
+            Err(TokenError::Unavailable(status))
                 if self.keys.verify(token).is_none()
                     && self.keys.verify_legacy(token).is_none() =>
             {
@@ -384,12 +394,13 @@ impl Authenticator {
     }
 
     /// Validates a ServiceAccount token for `audiences`, including its bound objects.
+    #[deprecated(note = "token=>validate_service_account_token")]
     pub async fn token(
         &self,
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Token, TokenError> {
+    ) -> Result<ServiceAccountToken, TokenError> {
         let claims = match self.keys.verify(token) {
             None => match Box::pin(self.keys.refresh_for_token(token, &self.issuer)).await {
                 Some(true) => self.keys.verify(token),
@@ -406,7 +417,7 @@ impl Authenticator {
         let issuer = self
             .former_issuers
             .iter()
-            .find(|former| **former == claims.iss)
+            .find(|former_issuer| **former_issuer == claims.iss)
             .unwrap_or(&self.issuer);
         claims
             .check(issuer, audiences, now)
@@ -414,13 +425,13 @@ impl Authenticator {
         if self.is_reserved(&claims.sub) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
-        let stands =
+        let objects_exist =
             bound::check(&claims.bound, self.objects(), now).await.map_err(TokenError::unknown)?;
-        if !stands {
+        if !objects_exist {
             return Err(TokenError::invalid(INVALIDATED));
         }
-        let notes = self.stale_annotations(&claims, now);
-        Ok(Token { claims, warning: None, notes })
+        let annotations = self.stale_annotations(&claims, now);
+        Ok(ServiceAccountToken { claims, warning: None, notes: annotations })
     }
 }
 
@@ -428,28 +439,30 @@ impl Authenticator {
     /// Counts an extended token as valid or stale, and returns the audit annotation for a stale
     /// one.
     fn stale_annotations(&self, claims: &Claims, now: Timestamp) -> EarlyAnnotations {
-        let Some(late) = claims.bound.warnafter.map(|after| now.as_second() - after) else {
+        let Some(seconds_stale) = claims.bound.warnafter.map(|after| now.as_second() - after)
+        else {
             return EarlyAnnotations::default();
         };
-        if late <= 0 {
+        if seconds_stale <= 0 {
             self.metrics.valid.inc();
             return EarlyAnnotations::default();
         }
         self.metrics.stale.inc();
         EarlyAnnotations(vec![(
-            STALE,
-            format!("subject: {}, seconds after warning threshold: {late}", claims.sub),
+            STALE_TOKEN_ANNOTATION,
+            format!("subject: {}, seconds after warning threshold: {seconds_stale}", claims.sub),
         )])
     }
 
     /// Validates a legacy Secret-based token, which is valid only for the API server's own
     /// audiences.
+    #[deprecated(note = "legacy_token=>validate_legacy_token")]
     async fn legacy_token(
         &self,
         token: &str,
         audiences: &[String],
         now: Timestamp,
-    ) -> Result<Token, TokenError> {
+    ) -> Result<ServiceAccountToken, TokenError> {
         let claims =
             self.keys.verify_legacy(token).ok_or(TokenError::invalid("invalid bearer token"))?;
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
@@ -460,11 +473,11 @@ impl Authenticator {
         if controllers::is_reserved(&claims.subject(), true) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
-        let (secret, account) = self.legacy_token_objects(&claims, token).await?;
-        let usage = legacy::used(&secret, &account, now);
+        let (secret, service_account) = self.legacy_token_objects(&claims, token).await?;
+        let usage = legacy::used(&secret, &service_account, now);
         if let Some(day) = &usage.day
             && let Err(status) =
-                self.objects.label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
+                self.objects.set_label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
         {
             tracing::warn!(
                 namespace = claims.namespace,
@@ -486,11 +499,15 @@ impl Authenticator {
         let warning = usage.is_generated.then_some(legacy::GENERATED);
         let kind =
             if usage.is_generated { legacy::GENERATED_SECRET } else { legacy::MANUAL_SECRET };
-        let notes = EarlyAnnotations(vec![
+        let annotations = EarlyAnnotations(vec![
             (legacy::SUBJECT, claims.subject()),
             (kind, claims.secret.clone()),
         ]);
-        Ok(Token { claims: Arc::new(claims.into_claims(&self.audiences)), warning, notes })
+        Ok(ServiceAccountToken {
+            claims: Arc::new(claims.into_claims(&self.audiences)),
+            warning,
+            notes: annotations,
+        })
     }
 
     /// Gets and checks a legacy token's Secret and ServiceAccount.
@@ -500,25 +517,25 @@ impl Authenticator {
         token: &str,
     ) -> Result<(Value, Value), TokenError> {
         let namespace = claims.namespace.as_str();
-        let both = |secret: Option<Value>, account: Option<Value>| {
-            if claims.is_valid(token, secret.as_ref(), account.as_ref()) {
-                secret.zip(account)
+        let if_valid = |secret: Option<Value>, service_account: Option<Value>| {
+            if claims.is_valid(token, secret.as_ref(), service_account.as_ref()) {
+                secret.zip(service_account)
             } else {
                 None
             }
         };
-        let cached = |key, name| self.objects.cached(key, namespace, name);
-        if let Some(found) =
-            both(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account))
+        let cached = |key, name| self.objects.get_cached(key, namespace, name);
+        if let Some(objects) =
+            if_valid(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account))
         {
-            return Ok(found);
+            return Ok(objects);
         }
         let fresh = async |key, name: &str| {
-            self.objects.fresh(key, namespace, name).await.map_err(TokenError::unknown)
+            self.objects.get_latest(key, namespace, name).await.map_err(TokenError::unknown)
         };
         let secret = fresh(&SECRETS, &claims.secret).await?;
-        let account = fresh(&SERVICE_ACCOUNTS, &claims.account).await?;
-        both(secret, account).ok_or(TokenError::invalid(INVALIDATED))
+        let service_account = fresh(&SERVICE_ACCOUNTS, &claims.account).await?;
+        if_valid(secret, service_account).ok_or(TokenError::invalid(INVALIDATED))
     }
 }
 

@@ -15,7 +15,7 @@ use super::{Objects, UserInfo};
 /// Namespace of bootstrap token Secrets.
 const NAMESPACE: &str = "kube-system";
 /// Type of bootstrap token Secrets.
-const TYPE: &str = "bootstrap.kubernetes.io/token";
+const SECRET_TYPE: &str = "bootstrap.kubernetes.io/token";
 /// Group of all bootstrap token users, and the required prefix of `auth-extra-groups`.
 const GROUP: &str = "system:bootstrappers";
 
@@ -35,42 +35,45 @@ pub(super) async fn user(
         return Ok(None);
     }
     let name = format!("bootstrap-token-{id}");
-    let user = |stored: Value| user_of(&stored, id, secret, now);
-    if let Some(user) = objects.cached(&SECRETS, NAMESPACE, &name).and_then(user) {
+    let user = |stored: Value| user_from_secret(&stored, id, secret, now);
+    if let Some(user) = objects.get_cached(&SECRETS, NAMESPACE, &name).and_then(user) {
         return Ok(Some(user));
     }
-    Ok(objects.fresh(&SECRETS, NAMESPACE, &name).await?.and_then(user))
+    Ok(objects.get_latest(&SECRETS, NAMESPACE, &name).await?.and_then(user))
 }
 
-fn user_of(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
+fn user_from_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> Option<UserInfo> {
     let data = |key: &str| {
         let value = BASE64_STANDARD.decode(stored["data"][key].as_str()?).ok()?;
         String::from_utf8(value).ok()
     };
     // Compare hashes, so that timing does not leak the secret.
-    let is_same =
-        data("token-secret").is_some_and(|known| Sha256::digest(known) == Sha256::digest(secret));
-    let has_come =
-        |end: &str| Instant::parse(end).is_none_or(|(end, _)| end.as_second() <= now.as_second());
-    let is_over = data("expiration").is_some_and(|end| has_come(&end));
-    let is_good = stored["type"] == TYPE
+    let secret_matches = data("token-secret")
+        .is_some_and(|expected| Sha256::digest(expected) == Sha256::digest(secret));
+    let has_passed = |expiration: &str| {
+        Instant::parse(expiration)
+            .is_none_or(|(expiration, _)| expiration.as_second() <= now.as_second())
+    };
+    let is_expired = data("expiration").is_some_and(|expiration| has_passed(&expiration));
+    let is_usable = stored["type"] == SECRET_TYPE
         && stored["metadata"]["deletionTimestamp"].is_null()
         && data("token-id").as_deref() == Some(id)
         && data("usage-bootstrap-authentication").as_deref() == Some("true");
-    if !is_good || !is_same || is_over {
+    if !is_usable || !secret_matches || is_expired {
         return None;
     }
-    let more = data("auth-extra-groups").unwrap_or_default();
-    let more: Vec<&str> = more.split(',').filter(|group| !group.is_empty()).collect();
+    let extra_groups = data("auth-extra-groups").unwrap_or_default();
+    let extra_groups: Vec<&str> =
+        extra_groups.split(',').filter(|group| !group.is_empty()).collect();
     let is_allowed = |group: &&str| {
         group.strip_prefix(GROUP).is_some_and(|rest| rest.len() > 1 && rest.starts_with(':'))
     };
-    if !more.iter().all(is_allowed) {
+    if !extra_groups.iter().all(is_allowed) {
         return None;
     }
     Some(UserInfo::authenticated(
         format!("system:bootstrap:{id}"),
-        std::iter::once(GROUP).chain(more),
+        std::iter::once(GROUP).chain(extra_groups),
     ))
 }
 
@@ -81,17 +84,22 @@ mod tests {
 
     use super::*;
 
-    fn user_with(changes: &[(&str, &str)]) -> Option<UserInfo> {
-        let mut secret = json!({"type": TYPE, "metadata": {}, "data": {}});
-        let good = [
+    fn user_with(overrides: &[(&str, &str)]) -> Option<UserInfo> {
+        let mut secret = json!({"type": SECRET_TYPE, "metadata": {}, "data": {}});
+        let valid = [
             ("token-id", "abcdef"),
             ("token-secret", "0123456789abcdef"),
             ("usage-bootstrap-authentication", "true"),
         ];
-        for (key, value) in good.iter().chain(changes) {
+        for (key, value) in valid.iter().chain(overrides) {
             secret["data"][key] = json!(BASE64_STANDARD.encode(value));
         }
-        user_of(&secret, "abcdef", "0123456789abcdef", "2026-01-01T00:00:00Z".parse().unwrap())
+        user_from_secret(
+            &secret,
+            "abcdef",
+            "0123456789abcdef",
+            "2026-01-01T00:00:00Z".parse().unwrap(),
+        )
     }
 
     #[test]

@@ -15,20 +15,20 @@ use super::{
 
 /// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may
 /// still call the API.
-const GRACE: SignedDuration = SignedDuration::from_secs(60);
+const DELETION_GRACE: SignedDuration = SignedDuration::from_secs(60);
 
 /// The objects that must exist for a token to be valid, as (resource, namespace, reference). The
 /// node of a pod-bound token need not exist.
-pub(super) fn needed(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
+pub(super) fn required_objects(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
     let namespace = bound.namespace.as_str();
-    let mut needed = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
-    needed.extend(bound.secret.iter().map(|secret| (resources::SECRETS, namespace, secret)));
+    let mut required = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
+    required.extend(bound.secret.iter().map(|secret| (resources::SECRETS, namespace, secret)));
     match (&bound.pod, &bound.node) {
-        (Some(pod), _) => needed.push((resources::PODS, namespace, pod)),
-        (None, Some(node)) => needed.push((resources::NODES, "", node)),
+        (Some(pod), _) => required.push((resources::PODS, namespace, pod)),
+        (None, Some(node)) => required.push((resources::NODES, "", node)),
         (None, None) => {}
     }
-    needed
+    required
 }
 
 /// Whether the object exists, has the referenced UID, and is not past the deletion grace period.
@@ -41,32 +41,37 @@ pub fn is_live(reference: &Reference, object: Option<&Value>, now: Timestamp) ->
 
 /// `None` if the object is not being deleted, or if the time overflows.
 fn end_of_grace(metadata: &Value) -> Option<Timestamp> {
-    metadata["deletionTimestamp"].as_str()?.parse::<Timestamp>().ok()?.checked_add(GRACE).ok()
+    metadata["deletionTimestamp"]
+        .as_str()?
+        .parse::<Timestamp>()
+        .ok()?
+        .checked_add(DELETION_GRACE)
+        .ok()
 }
 
 /// The time after which a token is invalid because the cache shows one of its objects as
 /// terminating.
 pub(super) fn deletion_deadline(bound: &Bound, objects: &dyn Objects) -> Option<Timestamp> {
-    let cached = needed(bound)
-        .into_iter()
-        .filter_map(|(key, namespace, reference)| objects.cached(&key, namespace, &reference.name));
+    let cached = required_objects(bound).into_iter().filter_map(|(key, namespace, reference)| {
+        objects.get_cached(&key, namespace, &reference.name)
+    });
     cached.filter_map(|object| end_of_grace(&object["metadata"])).min()
 }
 
 /// Checks each bound object in the cache, falling back to the store because another server may have
 /// just created it.
 pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
-    for (key, namespace, reference) in needed(bound) {
+    for (key, namespace, reference) in required_objects(bound) {
         let is_valid = |object: Option<Value>| {
             // A Node has no grace period: its machine is out as soon as its deletion starts.
             let is_expelled =
                 key == resources::NODES && object.as_ref().is_some_and(meta::is_deleting);
             !is_expelled && is_live(reference, object.as_ref(), now)
         };
-        if is_valid(objects.cached(&key, namespace, &reference.name)) {
+        if is_valid(objects.get_cached(&key, namespace, &reference.name)) {
             continue;
         }
-        if !is_valid(objects.fresh(&key, namespace, &reference.name).await?) {
+        if !is_valid(objects.get_latest(&key, namespace, &reference.name).await?) {
             return Ok(false);
         }
     }
@@ -117,8 +122,9 @@ mod tests {
     #[test]
     fn pod_bound_token_does_not_require_node() {
         let reference = || Some(Reference::default());
-        let plurals =
-            |bound: &Bound| needed(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>();
+        let plurals = |bound: &Bound| {
+            required_objects(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>()
+        };
         assert_eq!(
             plurals(&Bound { pod: reference(), node: reference(), ..Bound::default() }),
             ["serviceaccounts", "pods"]

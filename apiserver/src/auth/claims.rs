@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::user::{self, UserInfo};
 
 /// Allowed clock skew: how far the issuing server's clock may be ahead of the local clock.
-const AHEAD_SECONDS: i64 = 60;
+const CLOCK_SKEW_SECONDS: i64 = 60;
 
 /// JWT claims, with the same names as in Kubernetes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +33,7 @@ pub struct Claims {
 
 /// The objects that a token is bound to; it is valid only while they exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[deprecated(note = "Bound=>BoundObjects")]
 pub struct Bound {
     /// Namespace of the ServiceAccount, Pod and Secret.
     pub namespace: String,
@@ -75,6 +76,7 @@ pub enum ClaimsError {
 
 impl Claims {
     /// Validates the issuer, validity period, audiences and subject.
+    #[deprecated(note = "check=>validate")]
     pub fn check(
         &self,
         issuer: &str,
@@ -88,10 +90,10 @@ impl Claims {
         if now >= self.exp {
             return Err(ClaimsError::Expired);
         }
-        if now + AHEAD_SECONDS < self.nbf {
+        if now + CLOCK_SKEW_SECONDS < self.nbf {
             return Err(ClaimsError::NotValidYet);
         }
-        if !self.aud.iter().any(|own| audiences.contains(own)) {
+        if !self.aud.iter().any(|audience| audiences.contains(audience)) {
             return Err(ClaimsError::AudienceMismatch);
         }
         let name =
@@ -102,9 +104,12 @@ impl Claims {
     /// The user that the token authenticates.
     #[must_use]
     pub fn user(&self) -> UserInfo {
-        let account = &self.bound.serviceaccount;
-        let mut user =
-            UserInfo::service_account(&self.bound.namespace, &account.name, &account.uid);
+        let service_account = &self.bound.serviceaccount;
+        let mut user = UserInfo::service_account(
+            &self.bound.namespace,
+            &service_account.name,
+            &service_account.uid,
+        );
         let mut add = |name: &str, value: String| {
             user.extra.insert(format!("authentication.kubernetes.io/{name}"), vec![value]);
         };
@@ -158,11 +163,11 @@ mod tests {
             (150, "other", "api", false),
             (150, "issuer", "vault", false),
         ];
-        for (second, issuer, audience, good) in cases {
+        for (second, issuer, audience, is_valid) in cases {
             let now = Timestamp::from_second(second).unwrap();
             assert_eq!(
                 claims().check(issuer, &[audience.to_owned()], now).is_ok(),
-                good,
+                is_valid,
                 "{second} {issuer} {audience}"
             );
         }

@@ -14,6 +14,7 @@ use super::UserInfo;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrontProxy {
     /// The front proxy CA bundle, as PEM.
+    #[deprecated(note = "authority=>ca_bundle")]
     pub authority: String,
     /// Trusted certificate common names; empty allows any.
     pub allowed_names: Vec<String>,
@@ -74,16 +75,16 @@ impl UserHeaders {
     /// The user that the headers identify; `None` if there is no user name.
     #[must_use]
     pub fn user(&self, headers: &HeaderMap) -> Option<UserInfo> {
-        let all = |name: &HeaderName| {
+        let values = |name: &HeaderName| {
             headers.get_all(name).iter().filter_map(|value| value.to_str().ok())
         };
-        let filled = |value: &&str| !value.is_empty();
+        let is_set = |value: &&str| !value.is_empty();
         let first = |names: &[HeaderName]| {
-            names.iter().filter_map(|name| all(name).next()).find(filled).map(str::to_owned)
+            names.iter().filter_map(|name| values(name).next()).find(is_set).map(str::to_owned)
         };
         let mut user = UserInfo::authenticated(
             first(&self.names)?,
-            self.groups.iter().flat_map(all).filter(filled),
+            self.groups.iter().flat_map(values).filter(is_set),
         );
         user.uid = first(&self.uids).unwrap_or_default();
         for prefix in &self.extra_prefixes {
@@ -92,7 +93,7 @@ impl UserHeaders {
                 let decoded = percent_decode_str(key)
                     .decode_utf8()
                     .map_or_else(|_| key.to_owned(), |key| key.into_owned());
-                user.extra.entry(decoded).or_default().extend(all(name).map(str::to_owned));
+                user.extra.entry(decoded).or_default().extend(values(name).map(str::to_owned));
             }
         }
         Some(user)
@@ -130,7 +131,7 @@ mod tests {
 
     #[test]
     fn user_is_read_from_headers() {
-        let found = UserHeaders::default().user(&headers(&[
+        let parsed = UserHeaders::default().user(&headers(&[
             ("x-remote-user", "ann"),
             ("x-remote-uid", "7"),
             ("x-remote-group", "dev"),
@@ -140,7 +141,7 @@ mod tests {
             ("x-remote-extra-example.com%2fscopes", "b"),
             ("x-remote-extra-%ff", "c"),
         ]));
-        let user = found.unwrap();
+        let user = parsed.unwrap();
         assert_eq!((user.name.as_str(), user.uid.as_str()), ("ann", "7"));
         assert_eq!(user.groups, ["dev", "ops", "system:authenticated"]);
         assert_eq!(
@@ -156,7 +157,7 @@ mod tests {
 
     #[test]
     fn custom_header_names_are_read_and_cleared() {
-        let own = UserHeaders::parse("X-User,X-Login", "", "X-Groups", "X-Fact-").unwrap();
+        let custom = UserHeaders::parse("X-User,X-Login", "", "X-Groups", "X-Fact-").unwrap();
         let mut sent = headers(&[
             ("x-login", "ann"),
             ("x-groups", "dev"),
@@ -164,12 +165,12 @@ mod tests {
             ("x-mine", "1"),
             ("x-remote-user", "no"),
         ]);
-        let user = own.user(&sent).unwrap();
+        let user = custom.user(&sent).unwrap();
         assert_eq!(
             (user.name.as_str(), user.extra["a"].as_slice()),
             ("ann", ["b".to_owned()].as_slice())
         );
-        own.clear(&mut sent);
+        custom.clear(&mut sent);
         UserHeaders::default().clear(&mut sent);
         assert_eq!(sent.keys().map(HeaderName::as_str).collect::<Vec<_>>(), ["x-mine"]);
         assert!(UserHeaders::parse("a b", "", "", "").is_err());

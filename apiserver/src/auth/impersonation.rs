@@ -17,24 +17,24 @@ use serde_json::json;
 use super::{UserInfo, user};
 use crate::authorization::Attributes;
 
-const USER: &str = "impersonate-user";
-const GROUP: &str = "impersonate-group";
-const UID: &str = "impersonate-uid";
-const EXTRA: &str = "impersonate-extra-";
-const AUTHENTICATION: &str = "authentication.k8s.io";
+const USER_HEADER: &str = "impersonate-user";
+const GROUP_HEADER: &str = "impersonate-group";
+const UID_HEADER: &str = "impersonate-uid";
+const EXTRA_HEADER_PREFIX: &str = "impersonate-extra-";
+const AUTHENTICATION_GROUP: &str = "authentication.k8s.io";
 
 /// The mode in which a pod impersonates the node it runs on.
 const ASSOCIATED_NODE: &str = "associated-node";
 /// User extra key that holds the node name of a pod-bound ServiceAccount token.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+const NODE_NAME_KEY: &str = "authentication.kubernetes.io/node-name";
 
 /// An impersonation mode and the permissions it requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mode {
     /// Permissions that the authenticated user must all hold.
-    pub needs: Vec<Attributes>,
+    pub permissions: Vec<Attributes>,
     /// A requested attribute that this mode forbids regardless of permissions, and the reason.
-    pub flaw: Option<(Attributes, String)>,
+    pub forbidden: Option<(Attributes, String)>,
     /// The resulting impersonated user.
     pub user: UserInfo,
     /// The `impersonate:MODE` verb; `None` for unconstrained impersonation.
@@ -59,35 +59,36 @@ struct ForbiddenAttribute {
 
 impl Impersonation {
     /// Parses the headers; `None` if the request does not use impersonation.
+    #[deprecated(note = "of=>from_headers")]
     pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Status> {
         let text =
             |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-        let mut wanted = Self {
-            name: headers.get(USER).map(text).unwrap_or_default(),
-            uid: headers.get(UID).map(text).unwrap_or_default(),
-            groups: headers.get_all(GROUP).iter().map(text).collect(),
+        let mut requested = Self {
+            name: headers.get(USER_HEADER).map(text).unwrap_or_default(),
+            uid: headers.get(UID_HEADER).map(text).unwrap_or_default(),
+            groups: headers.get_all(GROUP_HEADER).iter().map(text).collect(),
             extra: BTreeMap::new(),
         };
         for (name, value) in headers {
-            if let Some(key) = name.as_str().strip_prefix(EXTRA) {
+            if let Some(key) = name.as_str().strip_prefix(EXTRA_HEADER_PREFIX) {
                 let key = percent_decode_str(key).decode_utf8_lossy().to_lowercase();
-                wanted.extra.entry(key).or_default().push(text(value));
+                requested.extra.entry(key).or_default().push(text(value));
             }
         }
-        if wanted == Self::default() {
+        if requested == Self::default() {
             return Ok(None);
         }
-        if wanted.name.is_empty() {
+        if requested.name.is_empty() {
             return Err(Status::bad_request(format!(
                 "requested {} without impersonating a user name",
-                wanted.shown()
+                requested.go_syntax()
             )));
         }
-        Ok(Some(wanted))
+        Ok(Some(requested))
     }
 
     /// Formats an identity without a user name like Go's `%#v`.
-    fn shown(&self) -> String {
+    fn go_syntax(&self) -> String {
         let list = |texts: &[String]| {
             let texts: Vec<String> = texts.iter().map(|text| format!("{text:?}")).collect();
             if texts.is_empty() {
@@ -111,59 +112,61 @@ impl Impersonation {
     /// The candidate modes for a user and request, most constrained first.
     #[must_use]
     pub fn candidate_modes(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
-        let mut ways = Vec::new();
+        let mut candidates = Vec::new();
         for mode in self.modes(user) {
             let constraint = format!("impersonate:{mode}");
-            let mut needs = self.needs(&constraint, AUTHENTICATION);
+            let mut permissions = self.permissions(&constraint, AUTHENTICATION_GROUP);
             if mode == ASSOCIATED_NODE {
                 // The permission is not tied to a node name: it applies to whichever node the pod
                 // runs on.
-                needs.iter_mut().for_each(|need| need.name = "*".into());
+                permissions.iter_mut().for_each(|permission| permission.name = "*".into());
             }
-            let flaw =
+            let forbidden =
                 self.forbidden_attribute().map(|ForbiddenAttribute { resource, name, reason }| {
-                    (need(&constraint, AUTHENTICATION, resource, name), reason)
+                    (permission(&constraint, AUTHENTICATION_GROUP, resource, name), reason)
                 });
-            if let Some((flawed, _)) = &flaw {
+            if let Some((rejected, _)) = &forbidden {
                 // Skip the permission checks from the forbidden attribute onward.
-                let end = needs
+                let end = permissions
                     .iter()
-                    .position(|need| need.resource == flawed.resource)
-                    .unwrap_or(needs.len());
-                needs.truncate(end);
+                    .position(|permission| permission.resource == rejected.resource)
+                    .unwrap_or(permissions.len());
+                permissions.truncate(end);
             }
-            needs.insert(
+            permissions.insert(
                 0,
                 Attributes {
                     verb: format!("impersonate-on:{mode}:{}", request.verb),
                     ..request.clone()
                 },
             );
-            ways.push(Mode {
-                needs,
-                flaw,
+            candidates.push(Mode {
+                permissions,
+                forbidden,
                 user: self.clone().user(true),
                 constraint: Some(constraint),
             });
         }
-        ways.push(Mode {
-            needs: self.needs("impersonate", ""),
-            flaw: None,
+        candidates.push(Mode {
+            permissions: self.permissions("impersonate", ""),
+            forbidden: None,
             user: self.clone().user(false),
             constraint: None,
         });
-        ways
+        candidates
     }
 
     /// The constrained modes that apply to the target. For nodes and ServiceAccounts, they allow no
     /// groups, UID or extras.
+    #[deprecated(note = "modes=>constrained_modes")]
     fn modes(&self, user: &UserInfo) -> Vec<&'static str> {
-        let is_bare = self.uid.is_empty() && self.groups.is_empty() && self.extra.is_empty();
+        let is_name_only = self.uid.is_empty() && self.groups.is_empty() && self.extra.is_empty();
         if let Some(node) = self.node() {
             let associated =
-                user.extra.get(NODE_NAME).is_some_and(|names| names.as_slice() == [node]);
+                user.extra.get(NODE_NAME_KEY).is_some_and(|names| names.as_slice() == [node]);
             let associated = associated && user::split_service_account_name(&user.name).is_some();
-            let modes = [(ASSOCIATED_NODE, is_bare && associated), ("arbitrary-node", is_bare)];
+            let modes =
+                [(ASSOCIATED_NODE, is_name_only && associated), ("arbitrary-node", is_name_only)];
             return modes
                 .into_iter()
                 .filter(|(_, applies)| *applies)
@@ -171,7 +174,7 @@ impl Impersonation {
                 .collect();
         }
         if user::split_service_account_name(&self.name).is_some() {
-            return if is_bare { vec!["serviceaccount"] } else { Vec::new() };
+            return if is_name_only { vec!["serviceaccount"] } else { Vec::new() };
         }
         vec!["user-info"]
     }
@@ -192,7 +195,7 @@ impl Impersonation {
                 reason: "impersonating the system:masters group is not allowed".to_owned(),
             });
         }
-        let flaw = |(key, values): (&String, &Vec<String>)| {
+        let forbidden = |(key, values): (&String, &Vec<String>)| {
             if key.is_empty() {
                 return Some(
                     "impersonating the empty string key in extra is not allowed".to_owned(),
@@ -209,7 +212,7 @@ impl Impersonation {
             is_empty
                 .then(|| "impersonating the empty string value in extra is not allowed".to_owned())
         };
-        self.extra.iter().find_map(flaw).map(|reason| ForbiddenAttribute {
+        self.extra.iter().find_map(forbidden).map(|reason| ForbiddenAttribute {
             resource: "userextras",
             name: "",
             reason,
@@ -222,34 +225,37 @@ impl Impersonation {
 
     /// The permissions required to impersonate the target, starting with the permission for its
     /// user name. `group` is the API group of the `users` and `groups` resources.
-    fn needs(&self, verb: &str, group: &str) -> Vec<Attributes> {
-        let need = |group: &str, resource: &str, name: &str| need(verb, group, resource, name);
+    fn permissions(&self, verb: &str, group: &str) -> Vec<Attributes> {
+        let permission =
+            |group: &str, resource: &str, name: &str| permission(verb, group, resource, name);
         let node = self.node().filter(|_| !group.is_empty());
-        let mut needs = vec![match (user::split_service_account_name(&self.name), node) {
-            (Some((namespace, name)), _) => {
-                Attributes { namespace: namespace.into(), ..need(group, "serviceaccounts", name) }
-            }
-            (None, Some(node)) => need(group, "nodes", node),
-            (None, None) => need(group, "users", &self.name),
+        let mut permissions = vec![match (user::split_service_account_name(&self.name), node) {
+            (Some((namespace, name)), _) => Attributes {
+                namespace: namespace.into(),
+                ..permission(group, "serviceaccounts", name)
+            },
+            (None, Some(node)) => permission(group, "nodes", node),
+            (None, None) => permission(group, "users", &self.name),
         }];
         if !self.uid.is_empty() {
-            needs.push(need(AUTHENTICATION, "uids", &self.uid));
+            permissions.push(permission(AUTHENTICATION_GROUP, "uids", &self.uid));
         }
-        needs.extend(self.groups.iter().map(|name| need(group, "groups", name)));
+        permissions.extend(self.groups.iter().map(|name| permission(group, "groups", name)));
         for (key, values) in &self.extra {
             let extra = |value: &String| Attributes {
                 subresource: key.clone(),
-                ..need(AUTHENTICATION, "userextras", value)
+                ..permission(AUTHENTICATION_GROUP, "userextras", value)
             };
-            needs.extend(values.iter().map(extra));
+            permissions.extend(values.iter().map(extra));
         }
-        needs
+        permissions
     }
 
     /// The impersonated user. A node gets the `system:nodes` group implicitly only in a constrained
     /// mode.
-    fn user(self, is_narrow: bool) -> UserInfo {
-        let is_node = is_narrow && self.node().is_some();
+    #[deprecated(note = "user=>into_user")]
+    fn user(self, is_constrained: bool) -> UserInfo {
+        let is_node = is_constrained && self.node().is_some();
         let mut groups = self.groups;
         if is_node {
             groups = vec![user::GROUP_NODES.to_owned()];
@@ -257,23 +263,23 @@ impl Impersonation {
         if groups.is_empty()
             && let Some((namespace, _)) = user::split_service_account_name(&self.name)
         {
-            let all = user::GROUP_SERVICE_ACCOUNTS;
-            groups = vec![all.to_owned(), format!("{all}:{namespace}")];
+            let service_accounts = user::GROUP_SERVICE_ACCOUNTS;
+            groups = vec![service_accounts.to_owned(), format!("{service_accounts}:{namespace}")];
         }
-        let everybody = if self.name == user::USER_ANONYMOUS {
+        let implicit_group = if self.name == user::USER_ANONYMOUS {
             user::GROUP_UNAUTHENTICATED
         } else {
             user::GROUP_AUTHENTICATED
         };
-        let known = [user::GROUP_AUTHENTICATED, user::GROUP_UNAUTHENTICATED];
-        if !groups.iter().any(|group| known.contains(&group.as_str())) {
-            groups.push(everybody.to_owned());
+        let implicit_groups = [user::GROUP_AUTHENTICATED, user::GROUP_UNAUTHENTICATED];
+        if !groups.iter().any(|group| implicit_groups.contains(&group.as_str())) {
+            groups.push(implicit_group.to_owned());
         }
         UserInfo { name: self.name, uid: self.uid, groups, extra: self.extra }
     }
 }
 
-fn need(verb: &str, group: &str, resource: &str, name: &str) -> Attributes {
+fn permission(verb: &str, group: &str, resource: &str, name: &str) -> Attributes {
     let verb = verb.into();
     let group = group.into();
     let version = "v1".into();
@@ -289,7 +295,7 @@ mod tests {
 
     use super::*;
 
-    fn of(headers: &[(&str, &str)]) -> Result<Option<Impersonation>, Status> {
+    fn parse(headers: &[(&str, &str)]) -> Result<Option<Impersonation>, Status> {
         let entries = headers
             .iter()
             .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()));
@@ -298,25 +304,31 @@ mod tests {
 
     #[test]
     fn a_name_groups_and_extras_each_need_a_permission() {
-        let wanted = of(&[
+        let requested = parse(&[
             ("Impersonate-User", "jane"),
             ("Impersonate-Group", "developers"),
             ("Impersonate-Group", "admins"),
             ("Impersonate-Extra-acme.com%2fproject", "some"),
             ("Impersonate-Uid", "7"),
         ]);
-        let wanted = wanted.unwrap().unwrap();
+        let requested = requested.unwrap().unwrap();
         let request =
             Attributes { verb: "list".into(), resource: "pods".into(), ..Attributes::default() };
-        let ways = wanted.candidate_modes(&UserInfo::default(), &request);
-        let describe = |way: &Mode| -> Vec<String> {
-            let one = |need: &Attributes| {
-                format!("{} {} {} {}", need.verb, need.group, need.resource_path(), need.name)
+        let candidates = requested.candidate_modes(&UserInfo::default(), &request);
+        let describe = |candidate: &Mode| -> Vec<String> {
+            let line = |permission: &Attributes| {
+                format!(
+                    "{} {} {} {}",
+                    permission.verb,
+                    permission.group,
+                    permission.resource_path(),
+                    permission.name
+                )
             };
-            way.needs.iter().map(one).collect()
+            candidate.permissions.iter().map(line).collect()
         };
         assert_eq!(
-            describe(&ways[1]),
+            describe(&candidates[1]),
             [
                 "impersonate  users jane",
                 "impersonate authentication.k8s.io uids 7",
@@ -325,15 +337,15 @@ mod tests {
                 "impersonate authentication.k8s.io userextras/acme.com/project some",
             ]
         );
-        let narrow = describe(&ways[0]);
+        let constrained = describe(&candidates[0]);
         assert_eq!(
-            narrow[..2],
+            constrained[..2],
             [
                 "impersonate-on:user-info:list  pods ",
                 "impersonate:user-info authentication.k8s.io users jane"
             ]
         );
-        let user = &ways[1].user;
+        let user = &candidates[1].user;
         assert_eq!(user.groups, ["developers", "admins", "system:authenticated"]);
         assert_eq!(
             (user.uid.as_str(), user.extra["acme.com/project"].as_slice()),
@@ -343,88 +355,96 @@ mod tests {
 
     #[test]
     fn pod_may_impersonate_its_associated_node() {
-        let node = of(&[("Impersonate-User", "system:node:a")]).unwrap().unwrap();
+        let node = parse(&[("Impersonate-User", "system:node:a")]).unwrap().unwrap();
         let request = Attributes::non_resource("get", "/healthz");
         let agent = |node: &str| {
-            let extra = [(NODE_NAME.to_owned(), vec![node.to_owned()])].into();
+            let extra = [(NODE_NAME_KEY.to_owned(), vec![node.to_owned()])].into();
             UserInfo { extra, ..UserInfo::service_account("kube-system", "agent", "1") }
         };
         let verbs = |user: &UserInfo| -> Vec<String> {
             node.candidate_modes(user, &request)
                 .iter()
-                .map(|way| way.needs[0].verb.clone())
+                .map(|candidate| candidate.permissions[0].verb.clone())
                 .collect()
         };
-        let own = "impersonate-on:associated-node:get";
-        let any = "impersonate-on:arbitrary-node:get";
+        let associated = "impersonate-on:associated-node:get";
+        let arbitrary = "impersonate-on:arbitrary-node:get";
         assert_eq!(
             (verbs(&agent("a")), verbs(&agent("b"))),
             (
-                vec![own.into(), any.into(), "impersonate".into()],
-                vec![any.into(), "impersonate".into()]
+                vec![associated.into(), arbitrary.into(), "impersonate".into()],
+                vec![arbitrary.into(), "impersonate".into()]
             )
         );
-        let ways = node.candidate_modes(&agent("a"), &request);
+        let candidates = node.candidate_modes(&agent("a"), &request);
         assert_eq!(
-            (ways[0].needs[1].resource.as_str(), ways[0].needs[1].name.as_str()),
+            (
+                candidates[0].permissions[1].resource.as_str(),
+                candidates[0].permissions[1].name.as_str()
+            ),
             ("nodes", "*")
         );
         assert_eq!(
-            (&ways[0].user.groups, &ways[2].user.groups),
+            (&candidates[0].user.groups, &candidates[2].user.groups),
             (
                 &vec!["system:nodes".to_owned(), "system:authenticated".to_owned()],
                 &vec!["system:authenticated".to_owned()]
             )
         );
-        let masters = of(&[("Impersonate-User", "x"), ("Impersonate-Group", "system:masters")])
+        let masters = parse(&[("Impersonate-User", "x"), ("Impersonate-Group", "system:masters")])
             .unwrap()
             .unwrap();
-        let flawed = |wanted: &Impersonation| {
-            wanted.candidate_modes(&agent("a"), &request)[0].flaw.clone().map(|(_, why)| why)
+        let rejected = |requested: &Impersonation| {
+            requested.candidate_modes(&agent("a"), &request)[0]
+                .forbidden
+                .clone()
+                .map(|(_, reason)| reason)
         };
         assert_eq!(
-            flawed(&masters).unwrap(),
+            rejected(&masters).unwrap(),
             "impersonating the system:masters group is not allowed"
         );
         assert_eq!(
-            masters.candidate_modes(&agent("a"), &request)[1].flaw,
+            masters.candidate_modes(&agent("a"), &request)[1].forbidden,
             None,
             "unconstrained impersonation allows system:masters"
         );
-        for (key, is_flawed) in
+        for (key, is_forbidden) in
             [("Impersonate-Extra-project", true), ("Impersonate-Extra-acme.com%2Fproject", false)]
         {
-            let wanted = of(&[("Impersonate-User", "x"), (key, "a")]).unwrap().unwrap();
-            assert_eq!(flawed(&wanted).is_some(), is_flawed, "{key}");
+            let requested = parse(&[("Impersonate-User", "x"), (key, "a")]).unwrap().unwrap();
+            assert_eq!(rejected(&requested).is_some(), is_forbidden, "{key}");
         }
     }
 
     #[test]
     fn implicit_groups_are_added_and_missing_user_name_is_rejected() {
-        assert_eq!(of(&[("accept", "x")]).unwrap(), None);
-        let nameless = of(&[
+        assert_eq!(parse(&[("accept", "x")]).unwrap(), None);
+        let nameless = parse(&[
             ("Impersonate-Group", "a"),
             ("Impersonate-Extra-b", "c"),
             ("Impersonate-Extra-b", "d"),
         ])
         .unwrap_err();
-        let shown = r#"{Name:"", UID:"", Groups:[]string{"a"}, Extra:map[string][]string{"b":[]string{"c", "d"}}}"#;
+        let go_syntax = r#"{Name:"", UID:"", Groups:[]string{"a"}, Extra:map[string][]string{"b":[]string{"c", "d"}}}"#;
         let message =
-            format!("requested &user.DefaultInfo{shown} without impersonating a user name");
+            format!("requested &user.DefaultInfo{go_syntax} without impersonating a user name");
         assert_eq!((nameless.code, nameless.message), (400, message));
-        let account = of(&[("Impersonate-User", "system:serviceaccount:a:b")]).unwrap().unwrap();
-        let ways = account.candidate_modes(&UserInfo::default(), &Attributes::default());
-        let need = &ways[1].needs[0];
-        let user = &ways[1].user;
+        let service_account =
+            parse(&[("Impersonate-User", "system:serviceaccount:a:b")]).unwrap().unwrap();
+        let candidates =
+            service_account.candidate_modes(&UserInfo::default(), &Attributes::default());
+        let permission = &candidates[1].permissions[0];
+        let user = &candidates[1].user;
         assert_eq!(
-            (need.resource.as_str(), need.namespace.as_str(), need.name.as_str()),
+            (permission.resource.as_str(), permission.namespace.as_str(), permission.name.as_str()),
             ("serviceaccounts", "a", "b")
         );
         assert_eq!(
             user.groups,
             ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"]
         );
-        let anonymous = of(&[("Impersonate-User", "system:anonymous")]).unwrap().unwrap();
+        let anonymous = parse(&[("Impersonate-User", "system:anonymous")]).unwrap().unwrap();
         assert_eq!(anonymous.user(false).groups, ["system:unauthenticated"]);
     }
 }

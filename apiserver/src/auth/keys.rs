@@ -26,7 +26,7 @@ use super::{claims::Claims, legacy::LegacyClaims, public_key::PublicKey, signer:
 /// Capacity of the verified token cache: enough for every pod on a large cluster's busiest server.
 const VERIFIED_CACHE_MAX: usize = 4096;
 /// How long clients may cache this server's own public keys.
-const PUBLISHED_FOR: Duration = Duration::from_secs(3600);
+const JWKS_MAX_AGE: Duration = Duration::from_secs(3600);
 /// DER algorithm identifier of ECDSA P-256 keys: `id-ecPublicKey` with `prime256v1`.
 pub(super) const P256: [u8; 21] = [
     0x30, 19, 6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7,
@@ -61,7 +61,7 @@ enum Signing {
     /// A local signing key. The first public key is its counterpart; the others verify tokens
     /// signed with previous keys.
     Local(EncodingKey, Arc<Vec<PublicKey>>),
-    Elsewhere(Arc<Signer>),
+    External(Arc<Signer>),
     /// Local keys that follow their files. Each version has its own cache of verified tokens.
     Files(Reloading<Keys>),
 }
@@ -70,57 +70,60 @@ enum Signing {
 struct KeySet {
     keys: Arc<Vec<PublicKey>>,
     /// When an external signer's keys were fetched; `None` for local keys.
-    since: Option<Instant>,
+    fetched_at: Option<Instant>,
 }
 
-/// Cached claims of the tokens verified with the key set that `since` identifies.
+/// Cached claims of the tokens verified with the key set that `fetched_at` identifies.
 #[derive(Default)]
 struct VerifiedTokens {
-    since: Option<Instant>,
+    fetched_at: Option<Instant>,
     claims: HashMap<[u8; 32], Arc<Claims>>,
 }
 
 impl VerifiedTokens {
-    fn of(&self, since: Option<Instant>, hash: &[u8; 32]) -> Option<Arc<Claims>> {
-        if self.since == since { self.claims.get(hash).cloned() } else { None }
+    fn get(&self, fetched_at: Option<Instant>, hash: &[u8; 32]) -> Option<Arc<Claims>> {
+        if self.fetched_at == fetched_at { self.claims.get(hash).cloned() } else { None }
     }
 }
 
 impl Keys {
     /// Parses the private key and derives the public key.
     pub fn from_pem(pem: &[u8]) -> Result<Self, KeyError> {
-        let private = in_pkcs8(PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::NotPem)?);
-        let own = PublicKey::of_private(&private)?;
-        let signing = match own.algorithm {
+        let private = to_pkcs8(PrivateKeyDer::from_pem_slice(pem).map_err(KeyError::NotPem)?);
+        let public_key = PublicKey::from_private_key(&private)?;
+        let signing = match public_key.algorithm {
             Algorithm::ES256 => EncodingKey::from_ec_der(private.secret_der()),
             _ => EncodingKey::from_rsa_pem(pem)?,
         };
         Ok(Self {
-            signing: Signing::Local(signing, Arc::new(vec![own])),
+            signing: Signing::Local(signing, Arc::new(vec![public_key])),
             verified: Mutex::default(),
         })
     }
 
     /// Uses the keys of an external signer.
     #[must_use]
+    #[deprecated(note = "of_signer=>from_signer")]
     pub fn of_signer(signer: Arc<Signer>) -> Self {
-        Self { signing: Signing::Elsewhere(signer), verified: Mutex::default() }
+        Self { signing: Signing::External(signer), verified: Mutex::default() }
     }
 
     /// Uses the local keys that `files` holds at each call.
     #[must_use]
+    #[deprecated(note = "of_files=>from_files")]
     pub fn of_files(files: Reloading<Self>) -> Self {
         Self { signing: Signing::Files(files), verified: Mutex::default() }
     }
 
     /// Also trusts the public or private keys in `pem` for verification.
+    #[deprecated(note = "trusting=>with_verification_keys")]
     pub fn trusting(mut self, pem: &[u8]) -> Result<Self, KeyError> {
-        let more = PublicKey::all(pem)?;
+        let additional = PublicKey::parse_all(pem)?;
         if let Signing::Local(_, public) = &mut self.signing
             && let Some(public) = Arc::get_mut(public)
         {
-            for key in more {
-                if public.iter().all(|known| known.id != key.id) {
+            for key in additional {
+                if public.iter().all(|existing| existing.id != key.id) {
                     public.push(key);
                 }
             }
@@ -130,11 +133,11 @@ impl Keys {
 
     fn key_set(&self) -> KeySet {
         match &self.signing {
-            Signing::Local(_, public) => KeySet { keys: Arc::clone(public), since: None },
+            Signing::Local(_, public) => KeySet { keys: Arc::clone(public), fetched_at: None },
             Signing::Files(files) => files.recent().key_set(),
-            Signing::Elsewhere(signer) => {
-                let known = signer.known();
-                KeySet { keys: known.keys, since: Some(known.since) }
+            Signing::External(signer) => {
+                let cached_keys = signer.cached_keys();
+                KeySet { keys: cached_keys.keys, fetched_at: Some(cached_keys.fetched_at) }
             }
         }
     }
@@ -144,10 +147,14 @@ impl Keys {
         let (key, public) = match &self.signing {
             Signing::Local(key, public) => (key, public),
             Signing::Files(files) => return files.now().encode(claims),
-            Signing::Elsewhere(_) => return Err(KeyError::External),
+            Signing::External(_) => return Err(KeyError::External),
         };
-        let own = public.first().ok_or(KeyError::Unsupported)?;
-        let header = Header { kid: Some(own.id.clone()), typ: None, ..Header::new(own.algorithm) };
+        let public_key = public.first().ok_or(KeyError::Unsupported)?;
+        let header = Header {
+            kid: Some(public_key.id.clone()),
+            typ: None,
+            ..Header::new(public_key.algorithm)
+        };
         Ok(jsonwebtoken::encode(&header, claims, key)?)
     }
 
@@ -160,7 +167,7 @@ impl Keys {
             Signing::Local(..) | Signing::Files(_) => {
                 self.encode(claims).map_err(anyhow::Error::msg)
             }
-            Signing::Elsewhere(signer) => signer.sign(claims).await,
+            Signing::External(signer) => signer.sign(claims).await,
         }
     }
 
@@ -183,13 +190,13 @@ impl Keys {
     /// Checks the external signer for a token's unknown key ID. Returns true if it has the key, so
     /// that verification can be retried, and `None` if the signer is unavailable.
     pub async fn refresh_for_token(&self, token: &str, issuer: &str) -> Option<bool> {
-        let Signing::Elsewhere(signer) = &self.signing else { return Some(false) };
-        let named =
-            Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && is_of(token, issuer));
-        let named = named.and_then(|token| jsonwebtoken::decode_header(token).ok()?.kid);
-        match named {
-            Some(id) if !signer.known().keys.iter().any(|key| key.id == id) => {
-                signer.look_up(&id).await
+        let Signing::External(signer) = &self.signing else { return Some(false) };
+        let key_id =
+            Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX && has_issuer(token, issuer));
+        let key_id = key_id.and_then(|token| jsonwebtoken::decode_header(token).ok()?.kid);
+        match key_id {
+            Some(id) if !signer.cached_keys().keys.iter().any(|key| key.id == id) => {
+                signer.try_has_key(&id).await
             }
             _ => Some(false),
         }
@@ -211,39 +218,41 @@ impl Keys {
             return files.recent().verify(token);
         }
         let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
-        let KeySet { keys: public, since } = self.key_set();
-        if let Some(claims) = self.verified.lock().of(since, &hash) {
+        let KeySet { keys: public, fetched_at } = self.key_set();
+        if let Some(claims) = self.verified.lock().get(fetched_at, &hash) {
             return Some(claims);
         }
         let claims: Arc<Claims> = Arc::new(decode(&public, token)?);
-        let mut remembered = self.verified.lock();
-        if remembered.since != since || remembered.claims.len() >= VERIFIED_CACHE_MAX {
-            *remembered = VerifiedTokens { since, claims: HashMap::new() };
+        let mut verified = self.verified.lock();
+        if verified.fetched_at != fetched_at || verified.claims.len() >= VERIFIED_CACHE_MAX {
+            *verified = VerifiedTokens { fetched_at, claims: HashMap::new() };
         }
-        remembered.claims.insert(hash, Arc::clone(&claims));
+        verified.claims.insert(hash, Arc::clone(&claims));
         Some(claims)
     }
 
     /// The JSON web key set, as `/openid/v1/jwks` serves it.
     #[must_use]
+    #[deprecated(note = "web_keys=>jwks")]
     pub fn web_keys(&self) -> Value {
         let public = self.key_set().keys;
         json!({
             "keys": public.iter()
                 .filter(|key| key.is_published)
-                .map(|key| &key.web_key)
+                .map(|key| &key.jwk)
                 .collect::<Vec<_>>(),
         })
     }
 
     /// How long clients may cache the published keys.
     #[must_use]
+    #[deprecated(note = "published_for=>jwks_max_age")]
     pub fn published_for(&self) -> Duration {
         match &self.signing {
-            Signing::Local(..) | Signing::Files(_) => PUBLISHED_FOR,
-            Signing::Elsewhere(signer) => {
-                let known = signer.known();
-                known.life.saturating_sub(known.since.elapsed())
+            Signing::Local(..) | Signing::Files(_) => JWKS_MAX_AGE,
+            Signing::External(signer) => {
+                let cached_keys = signer.cached_keys();
+                cached_keys.refresh_hint.saturating_sub(cached_keys.fetched_at.elapsed())
             }
         }
     }
@@ -254,14 +263,14 @@ fn decode<T: DeserializeOwned>(keys: &[PublicKey], token: &str) -> Option<T> {
     if token.len() > TOKEN_BYTES_MAX {
         return None;
     }
-    let by = |key: &PublicKey| {
+    let decode_with = |key: &PublicKey| {
         jsonwebtoken::decode::<T>(token, &key.decoding, &validation(key.algorithm)).ok()
     };
-    keys.iter().find_map(by).map(|decoded| decoded.claims)
+    keys.iter().find_map(decode_with).map(|decoded| decoded.claims)
 }
 
 /// Whether a token's unverified `iss` claim equals `issuer`.
-fn is_of(token: &str, issuer: &str) -> bool {
+fn has_issuer(token: &str, issuer: &str) -> bool {
     let claims = token.split('.').nth(1).and_then(|claims| URL_SAFE_NO_PAD.decode(claims).ok());
     claims
         .and_then(|claims| serde_json::from_slice::<Value>(&claims).ok())
@@ -270,20 +279,20 @@ fn is_of(token: &str, issuer: &str) -> bool {
 
 /// Converts a SEC1 key (RFC 5915), as written by `openssl ecparam -genkey`, to PKCS#8 (RFC 5208).
 /// Assumes P-256; other curves are rejected later.
-pub(super) fn in_pkcs8(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
+pub(super) fn to_pkcs8(key: PrivateKeyDer<'static>) -> PrivateKeyDer<'static> {
     const VERSION: [u8; 3] = [2, 1, 0];
-    let PrivateKeyDer::Sec1(own) = &key else { return key };
-    let private = der(4, own.secret_sec1_der());
+    let PrivateKeyDer::Sec1(sec1) = &key else { return key };
+    let private = der(4, sec1.secret_sec1_der());
     PrivatePkcs8KeyDer::from(der(0x30, &[&VERSION[..], &P256, &private].concat())).into()
 }
 
 /// Encodes a DER tag, length and value. `content` must be shorter than 64 KiB.
 pub(super) fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-    let [.., long, length] = content.len().to_be_bytes();
-    let head: &[u8] = match (long, length) {
-        (0, 0..128) => &[tag, length],
-        (0, _) => &[tag, 0x81, length],
-        _ => &[tag, 0x82, long, length],
+    let [.., high, low] = content.len().to_be_bytes();
+    let head: &[u8] = match (high, low) {
+        (0, 0..128) => &[tag, low],
+        (0, _) => &[tag, 0x81, low],
+        _ => &[tag, 0x82, high, low],
     };
     [head, content].concat()
 }
@@ -297,18 +306,17 @@ pub(super) fn validation(algorithm: Algorithm) -> Validation {
     validation
 }
 
-/// The discovery document at `/.well-known/openid-configuration`. An empty `keys_uri` defaults to
+/// The discovery document at `/.well-known/openid-configuration`. An empty `jwks_uri` defaults to
 /// `ISSUER/openid/v1/jwks`.
 #[must_use]
-pub fn discovery_document(issuer: &str, keys_uri: &str, keys: &Keys) -> Value {
-    let below = format!("{}/openid/v1/jwks", issuer.trim_end_matches('/'));
+pub fn discovery_document(issuer: &str, jwks_uri: &str, keys: &Keys) -> Value {
+    let default_uri = format!("{}/openid/v1/jwks", issuer.trim_end_matches('/'));
     let public = keys.key_set().keys;
     let published = public.iter().filter(|key| key.is_published);
-    let algorithms: BTreeSet<&str> =
-        published.filter_map(|key| key.web_key["alg"].as_str()).collect();
+    let algorithms: BTreeSet<&str> = published.filter_map(|key| key.jwk["alg"].as_str()).collect();
     json!({
         "issuer": issuer,
-        "jwks_uri": if keys_uri.is_empty() { below.as_str() } else { keys_uri },
+        "jwks_uri": if jwks_uri.is_empty() { default_uri.as_str() } else { jwks_uri },
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
         "id_token_signing_alg_values_supported": algorithms,
@@ -330,14 +338,14 @@ mod tests {
 
     #[test]
     fn verify_accepts_only_tokens_signed_by_own_key() {
-        let others = keys();
+        let other_keys = keys();
         let keys = keys();
         let claims = Claims { sub: "a".into(), ..Claims::default() };
         let token = keys.sign(&claims).unwrap();
         for _ in 0..2 {
             assert_eq!(keys.verify(&token).as_deref(), Some(&claims));
         }
-        assert_eq!(others.verify(&token), None);
+        assert_eq!(other_keys.verify(&token), None);
         let mut parts: Vec<&str> = token.split('.').collect();
         let forged = base64(
             serde_json::to_string(&Claims { sub: "b".into(), ..claims }).unwrap().as_bytes(),
@@ -379,12 +387,12 @@ mod tests {
     fn openssl_sec1_keys_are_accepted() {
         let key = rcgen::KeyPair::generate().unwrap();
         // The SEC1 key is at the end of rcgen's PKCS#8 output.
-        let whole = key.serialize_der();
-        let own = &whole[whole
+        let pkcs8 = key.serialize_der();
+        let public_key = &pkcs8[pkcs8
             .windows(6)
             .position(|bytes| bytes[..3] == [0x30, 0x6b, 2] && bytes[3..] == [1, 1, 4])
             .unwrap()..];
-        let text = base64::prelude::BASE64_STANDARD.encode(own);
+        let text = base64::prelude::BASE64_STANDARD.encode(public_key);
         let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{text}\n-----END EC PRIVATE KEY-----\n");
         let token = Keys::from_pem(pem.as_bytes()).unwrap().sign(&Claims::default()).unwrap();
         let same = Keys::from_pem(key.serialize_pem().as_bytes()).unwrap();

@@ -8,7 +8,7 @@ use prometheus_client::{
 const HOUR: f64 = 3600.0;
 const DAY: f64 = 24.0 * HOUR;
 /// Histogram buckets for remaining certificate lifetime, in seconds.
-const LEFT: [f64; 14] = [
+const EXPIRATION_BUCKETS: [f64; 14] = [
     0.0,
     HOUR / 2.0,
     HOUR,
@@ -41,6 +41,7 @@ pub struct TokenMetrics {
     /// Uses of extended pod tokens after their first hour.
     pub stale: Counter,
     /// Remaining lifetime of the client certificate, observed on each request.
+    #[deprecated(note = "certificates=>certificate_expiration")]
     pub certificates: Histogram,
 }
 
@@ -55,7 +56,7 @@ impl Default for TokenMetrics {
             invalid,
             valid,
             stale,
-            certificates: Histogram::new(LEFT),
+            certificates: Histogram::new(EXPIRATION_BUCKETS),
         }
     }
 }

@@ -16,10 +16,10 @@ use crate::storage::{KeyClaims, Mutation, Storage, keys};
 #[async_trait]
 pub trait Objects: Send + Sync {
     /// Reads from this server's cache, which may be stale.
-    fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value>;
+    fn get_cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value>;
 
     /// Reads the object's latest stored state.
-    async fn fresh(
+    async fn get_latest(
         &self,
         key: &ResourceKey,
         namespace: &str,
@@ -32,7 +32,7 @@ pub trait Objects: Send + Sync {
     }
 
     /// Sets a label, unless the stored object has a different UID.
-    async fn label(
+    async fn set_label(
         &self,
         key: &ResourceKey,
         object: &Value,
@@ -53,7 +53,7 @@ fn decode(key: &ResourceKey, object: &Encoded) -> Value {
 
 #[async_trait]
 impl Objects for StoredObjects {
-    fn cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value> {
+    fn get_cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value> {
         let resource = registry::of(key)?;
         let cache = self.storage.caches.of(resource)?;
         cache
@@ -61,7 +61,7 @@ impl Objects for StoredObjects {
             .map(|object| decode(key, &object.encoded))
     }
 
-    async fn fresh(
+    async fn get_latest(
         &self,
         key: &ResourceKey,
         namespace: &str,
@@ -81,7 +81,7 @@ impl Objects for StoredObjects {
         cached.is_some_and(|object| object.header.is_deleting) && self.storage.is_expelled(node)
     }
 
-    async fn label(
+    async fn set_label(
         &self,
         key: &ResourceKey,
         object: &Value,
@@ -89,16 +89,16 @@ impl Objects for StoredObjects {
     ) -> Result<(), Status> {
         let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
         let uid = meta::uid(object);
-        let change = |mut found: Value| {
-            if meta::uid(&found) == uid {
-                let mut labels = meta::get(&found, "labels")
+        let change = |mut stored: Value| {
+            if meta::uid(&stored) == uid {
+                let mut labels = meta::get(&stored, "labels")
                     .and_then(Value::as_object)
                     .cloned()
                     .unwrap_or_default();
                 labels.insert(label.to_owned(), value.into());
-                meta::set(&mut found, "labels", labels);
+                meta::set(&mut stored, "labels", labels);
             }
-            Ok(Mutation::Store(found, KeyClaims::default()))
+            Ok(Mutation::Store(stored, KeyClaims::default()))
         };
         self.storage
             .update_with(resource, meta::namespace(object), meta::name(object), change)

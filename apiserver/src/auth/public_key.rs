@@ -10,7 +10,7 @@ use x509_parser::{
     x509::SubjectPublicKeyInfo,
 };
 
-use super::keys::{KeyError, P256, base64, der, in_pkcs8};
+use super::keys::{KeyError, P256, base64, der, to_pkcs8};
 
 /// DER algorithm identifier of RSA keys: `rsaEncryption`.
 const RSA: [u8; 15] = [0x30, 13, 6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 13, 1, 1, 1, 5, 0];
@@ -27,7 +27,7 @@ pub struct PublicKey {
     /// compute.
     pub(super) id: String,
     /// The key in JWK form.
-    pub(super) web_key: Value,
+    pub(super) jwk: Value,
     /// Whether the key is included in the published JWKS.
     pub(super) is_published: bool,
 }
@@ -41,48 +41,49 @@ impl PublicKey {
             _ => return Err(KeyError::Unsupported),
         };
         let (x, y) = point[1..].split_at(point.len() / 2);
-        let web_key = json!({"kty": "EC", "crv": curve, "x": base64(x), "y": base64(y)});
-        Ok(Self::new(algorithm, DecodingKey::from_ec_der(point), point, web_key))
+        let jwk = json!({"kty": "EC", "crv": curve, "x": base64(x), "y": base64(y)});
+        Ok(Self::new(algorithm, DecodingKey::from_ec_der(point), point, jwk))
     }
 
     /// Builds an RSA key from its PKCS #1 encoding, modulus and exponent.
     fn rsa(public: &[u8], modulus: &[u8], exponent: &[u8]) -> Self {
-        let number =
+        let encode_integer =
             |bytes: &[u8]| base64(&bytes[bytes.iter().take_while(|byte| **byte == 0).count()..]);
-        let web_key = json!({"kty": "RSA", "n": number(modulus), "e": number(exponent)});
-        Self::new(Algorithm::RS256, DecodingKey::from_rsa_der(public), public, web_key)
+        let jwk =
+            json!({"kty": "RSA", "n": encode_integer(modulus), "e": encode_integer(exponent)});
+        Self::new(Algorithm::RS256, DecodingKey::from_rsa_der(public), public, jwk)
     }
 
-    fn new(algorithm: Algorithm, decoding: DecodingKey, public: &[u8], mut web_key: Value) -> Self {
-        let (named, algorithm_name): (&[u8], _) = match algorithm {
+    fn new(algorithm: Algorithm, decoding: DecodingKey, public: &[u8], mut jwk: Value) -> Self {
+        let (algorithm_id, algorithm_name): (&[u8], _) = match algorithm {
             Algorithm::ES256 => (&P256, "ES256"),
             Algorithm::ES384 => (&P384, "ES384"),
             _ => (&RSA, "RS256"),
         };
         // The SubjectPublicKeyInfo of RFC 5280.
         let bits = der(3, &[&[0], public].concat());
-        let id = base64(&Sha256::digest(der(0x30, &[named, &bits].concat())));
-        web_key["use"] = json!("sig");
-        web_key["kid"] = json!(id);
-        web_key["alg"] = json!(algorithm_name);
-        Self { algorithm, decoding, id, web_key, is_published: true }
+        let id = base64(&Sha256::digest(der(0x30, &[algorithm_id, &bits].concat())));
+        jwk["use"] = json!("sig");
+        jwk["kid"] = json!(id);
+        jwk["alg"] = json!(algorithm_name);
+        Self { algorithm, decoding, id, jwk, is_published: true }
     }
 
     /// Sets the key ID and visibility that an external signer specifies.
-    pub(super) fn called(mut self, id: &str, is_published: bool) -> Self {
+    pub(super) fn with_id(mut self, id: &str, is_published: bool) -> Self {
         id.clone_into(&mut self.id);
-        self.web_key["kid"] = json!(id);
+        self.jwk["kid"] = json!(id);
         Self { is_published, ..self }
     }
 
     /// Parses a DER-encoded SubjectPublicKeyInfo.
-    pub(super) fn of_der(info: &[u8]) -> Result<Self, KeyError> {
-        let (_, info) = SubjectPublicKeyInfo::from_der(info).map_err(|_| KeyError::Unsupported)?;
-        Self::of_info(&info)
+    pub(super) fn from_spki_der(spki: &[u8]) -> Result<Self, KeyError> {
+        let (_, spki) = SubjectPublicKeyInfo::from_der(spki).map_err(|_| KeyError::Unsupported)?;
+        Self::from_spki(&spki)
     }
 
     /// The public half of a private key: ECDSA P-256 in PKCS #8, or RSA.
-    pub(super) fn of_private(private: &PrivateKeyDer<'_>) -> Result<Self, KeyError> {
+    pub(super) fn from_private_key(private: &PrivateKeyDer<'_>) -> Result<Self, KeyError> {
         let secret = private.secret_der();
         let random = ring::rand::SystemRandom::new();
         if let Ok(pair) =
@@ -93,35 +94,37 @@ impl PublicKey {
         let pair = RsaKeyPair::from_pkcs8(secret)
             .or_else(|_| RsaKeyPair::from_der(secret))
             .map_err(|_| KeyError::Unsupported)?;
-        let numbers = ring::rsa::PublicKeyComponents::<Vec<u8>>::from(pair.public_key());
-        Ok(Self::rsa(pair.public_key().as_ref(), &numbers.n, &numbers.e))
+        let components = ring::rsa::PublicKeyComponents::<Vec<u8>>::from(pair.public_key());
+        Ok(Self::rsa(pair.public_key().as_ref(), &components.n, &components.e))
     }
 
     /// Converts the parsed SubjectPublicKeyInfo of a key file or certificate.
-    fn of_info(info: &SubjectPublicKeyInfo<'_>) -> Result<Self, KeyError> {
-        let public = &info.subject_public_key.data;
-        match info.parsed().map_err(|_| KeyError::Unsupported)? {
+    fn from_spki(spki: &SubjectPublicKeyInfo<'_>) -> Result<Self, KeyError> {
+        let public = &spki.subject_public_key.data;
+        match spki.parsed().map_err(|_| KeyError::Unsupported)? {
             Parsed::EC(_) => Self::ec(public),
-            Parsed::RSA(numbers) => Ok(Self::rsa(public, numbers.modulus, numbers.exponent)),
+            Parsed::RSA(components) => {
+                Ok(Self::rsa(public, components.modulus, components.exponent))
+            }
             _ => Err(KeyError::Unsupported),
         }
     }
 
     /// Extracts all public keys from PEM public keys, certificates and private keys.
-    pub(super) fn all(pem: &[u8]) -> Result<Vec<Self>, KeyError> {
+    pub(super) fn parse_all(pem: &[u8]) -> Result<Vec<Self>, KeyError> {
         let mut keys = Vec::new();
         for key in SubjectPublicKeyInfoDer::pem_slice_iter(pem) {
             let key = key.map_err(KeyError::NotPem)?;
-            keys.push(Self::of_der(&key)?);
+            keys.push(Self::from_spki_der(&key)?);
         }
         for certificate in CertificateDer::pem_slice_iter(pem) {
             let certificate = certificate.map_err(KeyError::NotPem)?;
             let (_, certificate) =
                 X509Certificate::from_der(&certificate).map_err(|_| KeyError::Unsupported)?;
-            keys.push(Self::of_info(certificate.public_key())?);
+            keys.push(Self::from_spki(certificate.public_key())?);
         }
         for key in PrivateKeyDer::pem_slice_iter(pem) {
-            keys.push(Self::of_private(&in_pkcs8(key.map_err(KeyError::NotPem)?))?);
+            keys.push(Self::from_private_key(&to_pkcs8(key.map_err(KeyError::NotPem)?))?);
         }
         if keys.is_empty() {
             Err(KeyError::NotPem(rustls_pki_types::pem::Error::NoItemsFound))

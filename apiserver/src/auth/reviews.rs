@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::{Authenticator, TokenError, UserInfo};
 
 /// Evaluates a review and returns it with its status set.
+#[deprecated(note = "answer=>evaluate")]
 pub async fn answer(
     authenticator: &Authenticator,
     key: &ResourceKey,
@@ -54,35 +55,43 @@ async fn token_status(
         .collect();
     let audiences = if requested.is_empty() { authenticator.audiences() } else { &requested };
     // Bootstrap, static and OIDC tokens are valid only for the audiences of this server.
-    let own = audiences
+    let api_audiences = audiences
         .iter()
         .filter(|audience| authenticator.audiences().contains(audience))
         .collect::<Vec<_>>();
-    if let Some(user) = authenticator.user_of(token, now).await {
+    if let Some(user) = authenticator.authenticate_user_token(token, now).await {
         return Ok(match user {
-            Ok(found) if !own.is_empty() => {
-                json!({"authenticated": true, "user": *found.user, "audiences": own})
+            Ok(authenticated) if !api_audiences.is_empty() => {
+                json!({
+                    "authenticated": true,
+                    "user": *authenticated.user,
+                    "audiences": api_audiences,
+                })
             }
             Ok(_) => json!({"user": {}, "error": "token audiences do not match"}),
             Err(TokenError::Invalid(reason)) => json!({"user": {}, "error": reason}),
-            Err(TokenError::Unknown(status)) => return Err(*status),
+            Err(TokenError::Unavailable(status)) => return Err(*status),
         });
     }
     Ok(match authenticator.token(token, audiences, now).await {
         Ok(token) => {
             let claims = &token.claims;
-            let meant: Vec<&String> =
+            let token_audiences: Vec<&String> =
                 audiences.iter().filter(|audience| claims.aud.contains(audience)).collect();
-            json!({"authenticated": true, "user": claims.user(), "audiences": meant})
+            json!({"authenticated": true, "user": claims.user(), "audiences": token_audiences})
         }
         Err(TokenError::Invalid(reason)) => {
             match authenticator.webhook_user(token, audiences).await? {
-                Some(known) => {
-                    json!({"authenticated": true, "user": known.user, "audiences": known.audiences})
+                Some(reviewed) => {
+                    json!({
+                        "authenticated": true,
+                        "user": reviewed.user,
+                        "audiences": reviewed.audiences,
+                    })
                 }
                 None => json!({"user": {}, "error": reason}),
             }
         }
-        Err(TokenError::Unknown(status)) => return Err(*status),
+        Err(TokenError::Unavailable(status)) => return Err(*status),
     })
 }

@@ -30,23 +30,23 @@ use self::metrics::Metrics;
 use super::{claims::Claims, public_key::PublicKey};
 
 /// Timeout of the initial key fetch, including the signer's startup.
-const BEGIN_DEADLINE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of all other calls.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Retry delay while the signer is not listening.
-const PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Retry delay after a failed key refresh.
-const RETRY: Duration = Duration::from_secs(10);
+const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(10);
 const KEY_ID_BYTES_MAX: usize = 1024;
 /// The lowest acceptable value of the signer's maximum token lifetime.
-const LIFE_SECONDS_MIN: i64 = 600;
+const LIFETIME_SECONDS_MIN: i64 = 600;
 
 type Client = ExternalJwtSignerClient<Channel>;
 
 /// A client of the external signer, with its cached public keys.
 pub struct Signer {
     client: Client,
-    known: RwLock<CachedKeys>,
+    cached_keys: RwLock<CachedKeys>,
     /// Serializes key fetches, and holds the last fetch's failure, if any.
     fetching: tokio::sync::Mutex<Option<Failure>>,
     metrics: Metrics,
@@ -57,9 +57,9 @@ pub struct Signer {
 pub struct CachedKeys {
     pub keys: Arc<Vec<PublicKey>>,
     /// Start time of the fetch; also identifies this key set.
-    pub since: Instant,
+    pub fetched_at: Instant,
     /// The signer's refresh hint.
-    pub life: Duration,
+    pub refresh_hint: Duration,
 }
 
 /// A failed key fetch.
@@ -84,70 +84,75 @@ impl Signer {
     /// Must be called within a Tokio runtime.
     #[must_use]
     pub fn new(socket: &Path) -> Self {
-        let nothing =
-            CachedKeys { keys: Arc::default(), since: Instant::now(), life: Duration::ZERO };
+        let empty = CachedKeys {
+            keys: Arc::default(),
+            fetched_at: Instant::now(),
+            refresh_hint: Duration::ZERO,
+        };
         Self {
             client: Client::new(plugin::channel(socket)),
-            known: RwLock::new(nothing),
+            cached_keys: RwLock::new(empty),
             fetching: tokio::sync::Mutex::default(),
             metrics: Metrics::default(),
         }
     }
 
     /// Fetches the initial keys and returns the signer's maximum token lifetime.
+    #[deprecated(note = "begin=>initialize")]
     pub async fn begin(&self, registry: &mut Registry) -> anyhow::Result<Duration> {
         self.metrics.register(registry);
-        self.fetch(BEGIN_DEADLINE).await?;
-        let ask = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
-        let answer = self.call("Metadata", DEADLINE, DEADLINE, ask).await;
-        let seconds = answer
+        self.fetch(STARTUP_TIMEOUT).await?;
+        let rpc = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
+        let response = self.call("Metadata", CALL_TIMEOUT, CALL_TIMEOUT, rpc).await;
+        let seconds = response
             .map_err(|status| anyhow!(plugin::error_message(&status)))?
             .max_token_expiration_seconds;
         match u64::try_from(seconds) {
-            Ok(life) if seconds >= LIFE_SECONDS_MIN => Ok(Duration::from_secs(life)),
+            Ok(lifetime) if seconds >= LIFETIME_SECONDS_MIN => Ok(Duration::from_secs(lifetime)),
             _ => Err(anyhow!(
                 "max token life supported by external-jwt-signer ({seconds}s) is less than \
-                 acceptable (min {LIFE_SECONDS_MIN}s)"
+                 acceptable (min {LIFETIME_SECONDS_MIN}s)"
             )),
         }
     }
 
     /// Refreshes the keys according to the refresh hint, until shutdown.
+    #[deprecated(note = "follow=>refresh_keys")]
     pub async fn follow(self: Arc<Self>, shutdown: CancellationToken) {
-        let mut rest = self.known().life;
-        while shutdown.run_until_cancelled(tokio::time::sleep(rest)).await.is_some() {
-            let fetched = shutdown.run_until_cancelled(self.fetch(DEADLINE)).await;
-            rest = match fetched {
+        let mut delay = self.cached_keys().refresh_hint;
+        while shutdown.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
+            let fetched = shutdown.run_until_cancelled(self.fetch(CALL_TIMEOUT)).await;
+            delay = match fetched {
                 Some(Err(error)) => {
                     tracing::warn!(
                         error = format!("{error:#}"),
                         "cannot fetch keys from the external JWT signer; keeping the cached keys"
                     );
-                    RETRY
+                    REFRESH_RETRY_DELAY
                 }
-                _ => self.known().life,
+                _ => self.cached_keys().refresh_hint,
             };
         }
     }
 
-    pub fn known(&self) -> CachedKeys {
-        self.known.read().clone()
+    pub fn cached_keys(&self) -> CachedKeys {
+        self.cached_keys.read().clone()
     }
 
     fn find<T>(&self, id: &str, project: impl Fn(&PublicKey) -> T) -> Option<T> {
-        self.known.read().keys.iter().find(|key| key.id == id).map(project)
+        self.cached_keys.read().keys.iter().find(|key| key.id == id).map(project)
     }
 
     /// Whether the signer has a key with this ID, refetching the keys on a cache miss.
-    pub async fn has(&self, id: &str) -> bool {
-        self.look_up(id).await == Some(true)
+    pub async fn has_key(&self, id: &str) -> bool {
+        self.try_has_key(id).await == Some(true)
     }
 
-    /// Like [`Self::has`], but returns `None` if the key is not cached and the signer is
+    /// Like [`Self::has_key`], but returns `None` if the key is not cached and the signer is
     /// unavailable.
-    pub async fn look_up(&self, id: &str) -> Option<bool> {
+    pub async fn try_has_key(&self, id: &str) -> Option<bool> {
         if self.find(id, |_| ()).is_none() {
-            self.fetch(DEADLINE).await.ok()?;
+            self.fetch(CALL_TIMEOUT).await.ok()?;
         }
         Some(self.find(id, |_| ()).is_some())
     }
@@ -160,23 +165,27 @@ impl Signer {
         let claims =
             URL_SAFE_NO_PAD.encode(serde_json::to_vec(claims).map_err(anyhow::Error::msg)?);
         let request = pb::SignJwtRequest { claims: claims.clone() };
-        let ask = |mut client: Client| {
+        let rpc = |mut client: Client| {
             let request = request.clone();
             async move { client.sign(request).await }
         };
-        let answer = self.call("Sign", DEADLINE, DEADLINE, ask).await;
-        let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
-        let token = match answer {
-            Ok(signed) => self.assembled(signed, &claims).await,
+        let response = self.call("Sign", CALL_TIMEOUT, CALL_TIMEOUT, rpc).await;
+        let code = response.as_ref().err().map(|status| plugin::code_name(status.code()));
+        let token = match response {
+            Ok(signed) => self.assemble_token(signed, &claims).await,
             Err(status) => Err(anyhow!("while signing jwt: {}", plugin::error_message(&status))),
         };
         self.metrics.signed(code.as_deref(), token.is_ok());
         token
     }
 
-    async fn assembled(&self, signed: pb::SignJwtResponse, claims: &str) -> anyhow::Result<String> {
+    async fn assemble_token(
+        &self,
+        signed: pb::SignJwtResponse,
+        claims: &str,
+    ) -> anyhow::Result<String> {
         let id = check_header(&signed.header).context("while validating header")?;
-        if self.has(&id).await && self.find(&id, |key| key.is_published) == Some(false) {
+        if self.has_key(&id).await && self.find(&id, |key| key.is_published) == Some(false) {
             bail!(
                 "while validating header: key used for signing JWT (kid: {id}) is excluded from \
                  OIDC discovery docs"
@@ -191,67 +200,75 @@ impl Signer {
     /// Fetches the keys, or reuses the result of a concurrent fetch. After a failure, later fetches
     /// do not wait for an unavailable signer, because any client can trigger a fetch by sending a
     /// token with an unknown key ID.
-    async fn fetch(&self, deadline: Duration) -> anyhow::Result<()> {
-        let wanted = Instant::now();
-        let mut failed = self.fetching.lock().await;
-        if self.known.read().since > wanted {
+    async fn fetch(&self, call_timeout: Duration) -> anyhow::Result<()> {
+        let requested_at = Instant::now();
+        let mut last_failure = self.fetching.lock().await;
+        if self.cached_keys.read().fetched_at > requested_at {
             return Ok(());
         }
-        let timeout = match &*failed {
-            Some(failure) if failure.at > wanted => bail!("{}", failure.message),
+        let retry_timeout = match &*last_failure {
+            Some(failure) if failure.at > requested_at => bail!("{}", failure.message),
             Some(_) => Duration::ZERO,
-            None => deadline,
+            None => call_timeout,
         };
-        let fetched = self.fetch_now(deadline, timeout).await;
-        *failed = fetched
+        let fetched = self.fetch_now(call_timeout, retry_timeout).await;
+        *last_failure = fetched
             .as_ref()
             .err()
             .map(|error| Failure { at: Instant::now(), message: format!("{error:#}") });
         fetched
     }
 
-    async fn fetch_now(&self, deadline: Duration, timeout: Duration) -> anyhow::Result<()> {
-        let since = Instant::now();
-        let ask =
+    async fn fetch_now(
+        &self,
+        call_timeout: Duration,
+        retry_timeout: Duration,
+    ) -> anyhow::Result<()> {
+        let fetched_at = Instant::now();
+        let rpc =
             |mut client: Client| async move { client.fetch_keys(pb::FetchKeysRequest {}).await };
-        let answer = self.call("FetchKeys", deadline, timeout, ask).await;
-        let code = answer.as_ref().err().map(|status| plugin::code_name(status.code()));
-        let read = match answer {
-            Ok(answer) => read(&answer, since),
+        let response = self.call("FetchKeys", call_timeout, retry_timeout, rpc).await;
+        let code = response.as_ref().err().map(|status| plugin::code_name(status.code()));
+        let parsed = match response {
+            Ok(response) => read(&response, fetched_at),
             Err(status) => Err(anyhow!(
                 "while getting externally supported jwt signing keys: {}",
                 plugin::error_message(&status)
             )),
         };
-        self.metrics.fetched(code.as_deref(), read.as_ref().ok().map(|(_, time)| *time));
-        let (keys, _) = read?;
-        *self.known.write() = keys;
+        self.metrics.fetched(code.as_deref(), parsed.as_ref().ok().map(|(_, time)| *time));
+        let (keys, _) = parsed?;
+        *self.cached_keys.write() = keys;
         Ok(())
     }
 
-    /// Calls the signer, retrying for up to `timeout` while it is unavailable.
+    /// Calls the signer, retrying for up to `retry_timeout` while it is unavailable.
     async fn call<T, F>(
         &self,
         method: &'static str,
-        deadline: Duration,
-        timeout: Duration,
+        call_timeout: Duration,
+        retry_timeout: Duration,
         call: impl Fn(Client) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let begun = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         loop {
-            let answer =
-                plugin::within(deadline.saturating_sub(begun.elapsed()), call(self.client.clone()))
-                    .await;
-            let code = answer.as_ref().err().map_or(Code::Ok, Status::code);
-            if code == Code::Unavailable && begun.elapsed() + PAUSE < timeout {
-                tokio::time::sleep(PAUSE).await;
+            let response = plugin::within(
+                call_timeout.saturating_sub(started_at.elapsed()),
+                call(self.client.clone()),
+            )
+            .await;
+            let code = response.as_ref().err().map_or(Code::Ok, Status::code);
+            if code == Code::Unavailable
+                && started_at.elapsed() + CONNECT_RETRY_DELAY < retry_timeout
+            {
+                tokio::time::sleep(CONNECT_RETRY_DELAY).await;
                 continue;
             }
-            self.metrics.called(method, &plugin::code_name(code), begun.elapsed());
-            return answer;
+            self.metrics.record_call(method, &plugin::code_name(code), started_at.elapsed());
+            return response;
         }
     }
 }
@@ -274,18 +291,20 @@ fn check_header(text: &str) -> anyhow::Result<String> {
 }
 
 /// Validates a `FetchKeys` response. Returns the keys and the time at which the signer loaded them.
+#[deprecated(note = "read=>parse_keys")]
 fn read(
-    answer: &pb::FetchKeysResponse,
-    since: Instant,
+    response: &pb::FetchKeysResponse,
+    fetched_at: Instant,
 ) -> anyhow::Result<(CachedKeys, SystemTime)> {
-    let life = u64::try_from(answer.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
-    let life = life.with_context(|| {
-        format!("found invalid refresh hint ({}s)", answer.refresh_hint_seconds)
+    let refresh_hint =
+        u64::try_from(response.refresh_hint_seconds).ok().filter(|seconds| *seconds > 0);
+    let refresh_hint = refresh_hint.with_context(|| {
+        format!("found invalid refresh hint ({}s)", response.refresh_hint_seconds)
     })?;
-    if answer.keys.is_empty() {
+    if response.keys.is_empty() {
         bail!("found no keys");
     }
-    let time = answer
+    let time = response
         .data_timestamp
         .and_then(|time| SystemTime::try_from(time).ok())
         .context("invalid data timestamp")?;
@@ -293,12 +312,19 @@ fn read(
         if key.key_id.is_empty() || key.key_id.len() > KEY_ID_BYTES_MAX {
             bail!("found invalid public key id {:?}", key.key_id);
         }
-        let known = PublicKey::of_der(&key.key)
+        let public_key = PublicKey::from_spki_der(&key.key)
             .map_err(|error| anyhow!("while parsing external public keys: {error}"))?;
-        Ok(known.called(&key.key_id, !key.exclude_from_oidc_discovery))
+        Ok(public_key.with_id(&key.key_id, !key.exclude_from_oidc_discovery))
     };
-    let keys = answer.keys.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
-    Ok((CachedKeys { keys: Arc::new(keys), since, life: Duration::from_secs(life) }, time))
+    let keys = response.keys.iter().map(key).collect::<anyhow::Result<Vec<_>>>()?;
+    Ok((
+        CachedKeys {
+            keys: Arc::new(keys),
+            fetched_at,
+            refresh_hint: Duration::from_secs(refresh_hint),
+        },
+        time,
+    ))
 }
 
 #[cfg(test)]

@@ -35,8 +35,10 @@ pub struct SigningRequest {
     /// DNS SANs.
     pub dns_names: Vec<String>,
     /// Number of IP address SANs.
+    #[deprecated(note = "addresses=>ip_address_count")]
     pub addresses: usize,
     /// Number of other SANs, such as email addresses and URIs.
+    #[deprecated(note = "other_names=>other_name_count")]
     pub other_names: usize,
 }
 
@@ -102,7 +104,7 @@ pub fn verify(encoded: &str) -> Result<(), CsrError> {
 /// Validates that `status.certificate` holds one or more PEM certificates and no other PEM blocks.
 pub fn check_certificates(encoded: &str) -> Result<(), CertificateError> {
     let text = BASE64_STANDARD.decode(encoded).map_err(|_| CertificateError::NotBase64)?;
-    let mut found = 0;
+    let mut count = 0;
     for block in Pem::iter_from_buffer(&text).filter_map(Result::ok) {
         if block.label != "CERTIFICATE" {
             return Err(CertificateError::UnexpectedBlock(block.label));
@@ -110,9 +112,9 @@ pub fn check_certificates(encoded: &str) -> Result<(), CertificateError> {
         if X509Certificate::from_der(&block.contents).is_err() {
             return Err(CertificateError::Malformed);
         }
-        found += 1;
+        count += 1;
     }
-    if found == 0 { Err(CertificateError::Empty) } else { Ok(()) }
+    if count == 0 { Err(CertificateError::Empty) } else { Ok(()) }
 }
 
 /// Decodes a subject attribute in any encoding that other parsers accept. A name skipped here would
@@ -141,8 +143,8 @@ pub fn parse(encoded: &str) -> Result<SigningRequest, CsrError> {
         ..SigningRequest::default()
     };
     for extension in parsed.requested_extensions().into_iter().flatten() {
-        let ParsedExtension::SubjectAlternativeName(alternative) = extension else { continue };
-        for name in &alternative.general_names {
+        let ParsedExtension::SubjectAlternativeName(sans) = extension else { continue };
+        for name in &sans.general_names {
             match name {
                 GeneralName::DNSName(name) => request.dns_names.push((*name).to_owned()),
                 GeneralName::IPAddress(_) => request.addresses += 1,
@@ -270,9 +272,10 @@ mod tests {
     }
 
     /// Base64-encoded PEM blocks with corruption in either the DER payload or the PEM text.
-    fn damaged_blocks(label: &str, der: &[u8]) -> Vec<String> {
-        let below = corrupted_copies(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
-        below
+    fn corrupted_blocks(label: &str, der: &[u8]) -> Vec<String> {
+        let corrupted_der =
+            corrupted_copies(der, 600).into_iter().map(|der| pem(label, &der).into_bytes());
+        corrupted_der
             .chain(corrupted_copies(pem(label, der).as_bytes(), 200))
             .map(|text| BASE64_STANDARD.encode(text))
             .collect()
@@ -284,26 +287,26 @@ mod tests {
         let parameters = CertificateParams::new(vec!["node.local".to_owned()]).unwrap();
         let key = KeyPair::generate().unwrap();
         let request = parameters.serialize_request(&key).unwrap().der().to_vec();
-        for encoded in damaged_blocks(REQUEST, &request) {
-            let verdict = verify(&encoded);
-            assert!(parse(&encoded).err().is_none_or(|why| verdict == Err(why)), "{encoded}");
+        for encoded in corrupted_blocks(REQUEST, &request) {
+            let result = verify(&encoded);
+            assert!(parse(&encoded).err().is_none_or(|error| result == Err(error)), "{encoded}");
         }
         let name = request.windows(10).position(|bytes| bytes == b"node.local").unwrap();
-        for at in name..name + 10 {
+        for index in name..name + 10 {
             let mut forged = request.clone();
-            forged[at] ^= 1;
+            forged[index] ^= 1;
             assert_eq!(
                 verify(&BASE64_STANDARD.encode(pem(REQUEST, &forged))),
                 Err(CsrError::EcdsaSignature)
             );
         }
         let certificate = parameters.self_signed(&key).unwrap().der().to_vec();
-        for encoded in damaged_blocks("CERTIFICATE", &certificate) {
-            let Err(why) = check_certificates(&encoded) else { continue };
-            let why = why.to_string();
+        for encoded in corrupted_blocks("CERTIFICATE", &certificate) {
+            let Err(error) = check_certificates(&encoded) else { continue };
+            let error = error.to_string();
             assert!(
-                why.contains("CERTIFICATE PEM block") || why == "x509: malformed certificate",
-                "{why}"
+                error.contains("CERTIFICATE PEM block") || error == "x509: malformed certificate",
+                "{error}"
             );
         }
     }

@@ -36,13 +36,13 @@ impl TokenFile {
             .into_records()
         {
             let record = record?;
-            let [token, name, uid, more @ ..] = &record.iter().collect::<Vec<_>>()[..] else {
+            let [token, name, uid, rest @ ..] = &record.iter().collect::<Vec<_>>()[..] else {
                 return Err(TokenFileError::Columns(
                     record.position().map_or(0, csv::Position::line),
                     record.len(),
                 ));
             };
-            let groups = more.first().into_iter().flat_map(|groups| groups.split(','));
+            let groups = rest.first().into_iter().flat_map(|groups| groups.split(','));
             if !token.is_empty() {
                 let user =
                     UserInfo { uid: (*uid).to_owned(), ..UserInfo::authenticated(*name, groups) };

@@ -23,6 +23,7 @@ use super::{
 };
 
 /// Audit annotation with the credential ID of the issued token.
+#[deprecated(note = "ISSUED=>ISSUED_CREDENTIAL_ANNOTATION")]
 pub const ISSUED: &str = "authentication.kubernetes.io/issued-credential-id";
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
@@ -31,7 +32,7 @@ const EXPIRATION_SECONDS_MIN: i64 = 600;
 const EXPIRATION_SECONDS_MAX: i64 = 1 << 32;
 /// The lifetime that admission sets for auto-mounted tokens. It marks a token for extension: late
 /// use is audited instead of rejected.
-const EXPIRATION_SECONDS_OF_PODS: i64 = 3607;
+const POD_TOKEN_EXPIRATION_SECONDS: i64 = 3607;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -61,6 +62,7 @@ pub fn set_defaults(request: &mut Value) {
 }
 
 /// Defaults the expiration, `metadata.name` and the audiences.
+#[deprecated(note = "complete=>set_server_defaults")]
 pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) {
     set_defaults(request);
     if meta::name(request).is_empty() {
@@ -71,14 +73,15 @@ pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) 
     }
 }
 
-/// Caps the requested lifetime at `longest`, unless that is zero. Returns a warning for the client
+/// Caps the requested lifetime at `max`, unless that is zero. Returns a warning for the client
 /// if it was shortened.
-pub fn shorten(request: &mut Value, longest: Duration) -> Option<String> {
-    let longest = i64::try_from(longest.as_secs()).ok().filter(|seconds| *seconds > 0)?;
-    let wanted =
-        request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > longest)?;
-    request["spec"]["expirationSeconds"] = json!(longest);
-    Some(format!("requested expiration of {wanted} seconds shortened to {longest} seconds"))
+#[deprecated(note = "shorten=>cap_expiration")]
+pub fn shorten(request: &mut Value, max: Duration) -> Option<String> {
+    let max = i64::try_from(max.as_secs()).ok().filter(|seconds| *seconds > 0)?;
+    let requested =
+        request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > max)?;
+    request["spec"]["expirationSeconds"] = json!(max);
+    Some(format!("requested expiration of {requested} seconds shortened to {max} seconds"))
 }
 
 /// The result of a TokenRequest.
@@ -90,6 +93,7 @@ pub struct IssuedToken {
 }
 
 /// Issues a ServiceAccount token.
+#[deprecated(note = "answer=>issue")]
 pub async fn answer(
     authenticator: &Authenticator,
     namespace: &str,
@@ -104,63 +108,64 @@ pub async fn answer(
     let spec = Spec::deserialize(&request["spec"])
         .map_err(|error| Status::bad_request(error.to_string()))?;
     let seconds = spec.expiration_seconds;
-    let named = meta::name(&request);
-    if named != name {
+    let requested_name = meta::name(&request);
+    if requested_name != name {
         let detail = "must match the service account name if specified";
         return Err(Status::invalid(
             GROUP,
             KIND,
             name,
-            &[FieldError::invalid("metadata.name", &json!(named), detail)],
+            &[FieldError::invalid("metadata.name", &json!(requested_name), detail)],
         ));
     }
-    let account = find(authenticator, &resources::SERVICE_ACCOUNTS, namespace, name).await?;
-    let meant = meta::uid(&request);
-    let found = uid(&account);
-    if !meant.is_empty() && meant != found {
-        let why = format!(
-            "the UID in the token request ({meant}) does not match the UID of the service account \
-             ({found})"
+    let service_account =
+        get_latest(authenticator, &resources::SERVICE_ACCOUNTS, namespace, name).await?;
+    let requested_uid = meta::uid(&request);
+    let actual_uid = uid(&service_account);
+    if !requested_uid.is_empty() && requested_uid != actual_uid {
+        let message = format!(
+            "the UID in the token request ({requested_uid}) does not match the UID of the service \
+             account ({actual_uid})"
         );
-        return Err(Status::conflict(GROUP, KIND, name, &why));
+        return Err(Status::conflict(GROUP, KIND, name, &message));
     }
     check_expiration(seconds)?;
     let mut bound = Bound {
         namespace: namespace.to_owned(),
-        serviceaccount: Reference { name: name.to_owned(), uid: found.clone() },
+        serviceaccount: Reference { name: name.to_owned(), uid: actual_uid.clone() },
         ..Bound::default()
     };
     if let Some(object) = &spec.bound_object_ref {
         bind(authenticator, object, &mut bound).await?;
     }
-    let issued = now.as_second();
+    let issued_at = now.as_second();
     let is_for_api =
         spec.audiences.iter().all(|audience| authenticator.audiences().contains(audience));
-    let is_of_pod = bound.pod.is_some() && seconds == EXPIRATION_SECONDS_OF_PODS && is_for_api;
-    let extended = authenticator.extended_token_life().filter(|_| is_of_pod);
-    let extended = extended.and_then(|life| i64::try_from(life.as_secs()).ok());
-    bound.warnafter = extended.map(|_| issued + seconds);
+    let is_pod_token = bound.pod.is_some() && seconds == POD_TOKEN_EXPIRATION_SECONDS && is_for_api;
+    let extended = authenticator.extended_token_life().filter(|_| is_pod_token);
+    let extended = extended.and_then(|lifetime| i64::try_from(lifetime.as_secs()).ok());
+    bound.warnafter = extended.map(|_| issued_at + seconds);
     let claims = Claims {
         aud: spec.audiences,
-        exp: issued + extended.unwrap_or(seconds),
-        iat: issued,
+        exp: issued_at + extended.unwrap_or(seconds),
+        iat: issued_at,
         iss: authenticator.issuer().to_owned(),
         jti: Uuid::new_v4().to_string(),
-        nbf: issued,
+        nbf: issued_at,
         sub: user::service_account_name(namespace, name),
         bound,
     };
     let token = authenticator.keys().issue(&claims).await;
     let token = token
         .map_err(|error| Status::internal_error(format!("failed to generate token: {error:#}")))?;
-    let expires = Timestamp::from_second(issued + seconds)
+    let expires = Timestamp::from_second(issued_at + seconds)
         .map_err(|error| Status::internal_error(error.to_string()))?;
     request["kind"] = json!(KIND);
     request["apiVersion"] = json!(format!("{GROUP}/v1"));
     request["metadata"] = json!({
         "name": name,
         "namespace": namespace,
-        "uid": found,
+        "uid": actual_uid,
         "creationTimestamp": format!("{now:.0}"),
     });
     request["spec"]["boundObjectRef"] =
@@ -203,24 +208,25 @@ async fn bind(
         return Err(Status::bad_request("Name parameter required."));
     }
     let namespace = if key.namespaced { bound.namespace.clone() } else { String::new() };
-    let found = find(authenticator, &key, &namespace, &object.name).await?;
+    let stored = get_latest(authenticator, &key, &namespace, &object.name).await?;
     if key == resources::PODS {
-        let account = &bound.serviceaccount.name;
-        if found["spec"]["serviceAccountName"].as_str() != Some(account) {
+        let service_account = &bound.serviceaccount.name;
+        if stored["spec"]["serviceAccountName"].as_str() != Some(service_account) {
             return Err(Status::bad_request(format!(
-                "cannot bind token for serviceaccount {account:?} to pod running with different \
-                 serviceaccount name."
+                "cannot bind token for serviceaccount {service_account:?} to pod running with \
+                 different serviceaccount name."
             )));
         }
-        if let Some(node) = found["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
-            let known = lookup(authenticator, &resources::NODES, "", node).await?;
+        if let Some(node) = stored["spec"]["nodeName"].as_str().filter(|node| !node.is_empty()) {
+            let stored_node =
+                get_cached_or_latest(authenticator, &resources::NODES, "", node).await?;
             bound.node = Some(Reference {
                 name: node.to_owned(),
-                uid: known.as_ref().map(uid).unwrap_or_default(),
+                uid: stored_node.as_ref().map(uid).unwrap_or_default(),
             });
         }
     }
-    let reference = Reference { name: object.name.clone(), uid: uid(&found) };
+    let reference = Reference { name: object.name.clone(), uid: uid(&stored) };
     if !object.uid.is_empty() && object.uid != reference.uid {
         return Err(Status::conflict(
             "",
@@ -245,20 +251,20 @@ fn uid(object: &Value) -> String {
     object["metadata"]["uid"].as_str().unwrap_or_default().to_owned()
 }
 
-async fn lookup(
+async fn get_cached_or_latest(
     authenticator: &Authenticator,
     key: &ResourceKey,
     namespace: &str,
     name: &str,
 ) -> Result<Option<Value>, Status> {
-    match authenticator.objects().cached(key, namespace, name) {
+    match authenticator.objects().get_cached(key, namespace, name) {
         Some(object) => Ok(Some(object)),
-        None => authenticator.objects().fresh(key, namespace, name).await,
+        None => authenticator.objects().get_latest(key, namespace, name).await,
     }
 }
 
 /// Reads an object consistently: a token bound to a stale UID from the cache would be unusable.
-async fn find(
+async fn get_latest(
     authenticator: &Authenticator,
     key: &ResourceKey,
     namespace: &str,
@@ -266,7 +272,7 @@ async fn find(
 ) -> Result<Value, Status> {
     authenticator
         .objects()
-        .fresh(key, namespace, name)
+        .get_latest(key, namespace, name)
         .await?
         .ok_or_else(|| Status::not_found(key.group, key.plural, name))
 }

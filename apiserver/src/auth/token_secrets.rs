@@ -33,9 +33,9 @@ use crate::{
 };
 
 /// The ConfigMap that holds the API server's CA bundle in every namespace.
-const ROOT_CA: &str = "kube-root-ca.crt";
+const ROOT_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
 /// Retry interval, before jitter. The store elects a new leader within seconds.
-const PAUSE: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs the controller in the background until cancelled.
 pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
@@ -50,32 +50,34 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 async fn run(storage: &Storage, keys: &Keys) {
     let Some(resource) = registry::of(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
-    let [Some(mut own), Some(mut accounts)] = kinds.map(|key| Watched::of(storage, &key)) else {
+    let [Some(mut secret_events), Some(mut service_account_events)] =
+        kinds.map(|key| EventReader::new(storage, &key))
+    else {
         return;
     };
-    let Some(mut authorities) = RootCas::of(storage) else { return };
+    let Some(mut root_cas) = RootCas::new(storage) else { return };
     let mut changes = storage.caches.changes_of(&kinds);
-    let mut wanting = BTreeSet::new();
-    let mut again = tokio::time::interval(PAUSE.mul_f64(rand::random_range(0.75..1.25)));
-    again.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut pending = BTreeSet::new();
+    let mut retry = tokio::time::interval(RETRY_INTERVAL.mul_f64(rand::random_range(0.75..1.25)));
+    retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let secrets = tokio::select! {
-            () = changes.changed() => affected_secrets(&mut own, &mut accounts),
+            () = changes.changed() => affected_secrets(&mut secret_events, &mut service_account_events),
             // Secrets that have since been deleted are skipped.
-            _ = again.tick(), if !(wanting.is_empty() && authorities.given.is_empty()) => {
-                wanting.extend(authorities.take_outdated(&own.cache));
-                std::mem::take(&mut wanting).iter().filter_map(|key: &String| own.cache.get(key)).collect()
+            _ = retry.tick(), if !(pending.is_empty() && root_cas.synced_from.is_empty()) => {
+                pending.extend(root_cas.take_outdated(&secret_events.cache));
+                std::mem::take(&mut pending).iter().filter_map(|key: &String| secret_events.cache.get(key)).collect()
             }
         };
-        for object in secrets.iter().filter(|object| is_for_token(object)) {
+        for object in secrets.iter().filter(|object| is_token_secret(object)) {
             let secret = object.encoded.value();
             let namespace = meta::namespace(&secret);
             let name = meta::name(&secret);
-            authorities
-                .given
-                .insert(key_of(resource, namespace, name), authorities.now_in(namespace));
-            let filled = fill(storage, keys, resource, &secret).await;
-            let filled = filled.inspect_err(|status| {
+            root_cas
+                .synced_from
+                .insert(key_of(resource, namespace, name), root_cas.current_in(namespace));
+            let result = fill(storage, keys, resource, &secret).await;
+            let result = result.inspect_err(|status| {
                 tracing::debug!(
                     namespace,
                     name,
@@ -83,8 +85,8 @@ async fn run(storage: &Storage, keys: &Keys) {
                     "cannot populate the token Secret",
                 )
             });
-            if filled.is_err() {
-                wanting.insert(key_of(resource, namespace, name));
+            if result.is_err() {
+                pending.insert(key_of(resource, namespace, name));
             }
         }
     }
@@ -93,30 +95,33 @@ async fn run(storage: &Storage, keys: &Keys) {
 /// Tracks the CA ConfigMap that each Secret was populated from. Polls, because a watch would add
 /// cost to every ConfigMap write.
 struct RootCas {
-    maps: Arc<ResourceCache>,
+    config_maps: Arc<ResourceCache>,
     /// The CA ConfigMap at each Secret's last sync, indexed by the Secret's store key.
-    given: BTreeMap<String, Option<Arc<CachedObject>>>,
+    synced_from: BTreeMap<String, Option<Arc<CachedObject>>>,
 }
 
 impl RootCas {
-    fn of(storage: &Storage) -> Option<Self> {
-        Some(Self { maps: storage.caches.of(registry::of(&CONFIG_MAPS)?)?, given: BTreeMap::new() })
+    fn new(storage: &Storage) -> Option<Self> {
+        Some(Self {
+            config_maps: storage.caches.of(registry::of(&CONFIG_MAPS)?)?,
+            synced_from: BTreeMap::new(),
+        })
     }
 
-    fn now_in(&self, namespace: &str) -> Option<Arc<CachedObject>> {
-        self.maps.get(&key_of(self.maps.resource, namespace, ROOT_CA))
+    fn current_in(&self, namespace: &str) -> Option<Arc<CachedObject>> {
+        self.config_maps.get(&key_of(self.config_maps.resource, namespace, ROOT_CA_CONFIG_MAP))
     }
 
     /// Removes and returns the keys of Secrets that were deleted, or whose CA ConfigMap was created
     /// or changed.
     fn take_outdated(&mut self, secrets: &ResourceCache) -> Vec<String> {
         let mut outdated = Vec::new();
-        for (key, given) in std::mem::take(&mut self.given) {
-            let now = secrets.get(&key).map(|secret| self.now_in(secret.namespace()));
-            if now
-                .is_some_and(|now| now.as_ref().map(Arc::as_ptr) == given.as_ref().map(Arc::as_ptr))
-            {
-                self.given.insert(key, given);
+        for (key, synced_from) in std::mem::take(&mut self.synced_from) {
+            let current = secrets.get(&key).map(|secret| self.current_in(secret.namespace()));
+            if current.is_some_and(|current| {
+                current.as_ref().map(Arc::as_ptr) == synced_from.as_ref().map(Arc::as_ptr)
+            }) {
+                self.synced_from.insert(key, synced_from);
             } else {
                 outdated.push(key);
             }
@@ -125,18 +130,18 @@ impl RootCas {
     }
 }
 
-fn is_for_token(secret: &CachedObject) -> bool {
+fn is_token_secret(secret: &CachedObject) -> bool {
     secret.fields.contains(legacy::SECRET_TYPE)
 }
 
 /// A resource's cache and a read position in its events.
-struct Watched {
+struct EventReader {
     cache: Arc<ResourceCache>,
     window: Option<WindowCursor>,
 }
 
-impl Watched {
-    fn of(storage: &Storage, key: &ResourceKey) -> Option<Self> {
+impl EventReader {
+    fn new(storage: &Storage, key: &ResourceKey) -> Option<Self> {
         Some(Self { cache: storage.caches.of(registry::of(key)?)?, window: None })
     }
 
@@ -152,33 +157,41 @@ impl Watched {
 }
 
 /// Secrets affected by events since the last call; all Secrets if the events are unavailable.
-fn affected_secrets(secrets: &mut Watched, accounts: &mut Watched) -> Vec<Arc<CachedObject>> {
-    let (Some(of_secrets), Some(of_accounts)) = (secrets.events(), accounts.events()) else {
+fn affected_secrets(
+    secrets: &mut EventReader,
+    service_accounts: &mut EventReader,
+) -> Vec<Arc<CachedObject>> {
+    let (Some(secret_events), Some(service_account_events)) =
+        (secrets.events(), service_accounts.events())
+    else {
         return secrets.cache.snapshot().values().cloned().collect();
     };
-    let beside = |other: &CachedObject| -> Vec<Arc<CachedObject>> {
+    let token_secrets_in_namespace = |other: &CachedObject| -> Vec<Arc<CachedObject>> {
         let prefix = collection(secrets.cache.resource, other.namespace());
         secrets
             .cache
             .snapshot()
             .under(&prefix)
-            .filter(|secret| is_for_token(secret))
+            .filter(|secret| is_token_secret(secret))
             .cloned()
             .collect()
     };
-    let mut found: Vec<_> = of_secrets.iter().filter_map(|event| written(event)).cloned().collect();
-    for event in &of_accounts {
-        if let Change::Delete(account) = &event.change {
-            let is_own = |secret: &Arc<CachedObject>| {
-                legacy::account_of(&secret.encoded.value()) == account.name()
+    let mut affected: Vec<_> =
+        secret_events.iter().filter_map(|event| put_object(event)).cloned().collect();
+    for event in &service_account_events {
+        if let Change::Delete(service_account) = &event.change {
+            let belongs_to_it = |secret: &Arc<CachedObject>| {
+                legacy::account_of(&secret.encoded.value()) == service_account.name()
             };
-            found.extend(beside(account).into_iter().filter(is_own));
+            affected.extend(
+                token_secrets_in_namespace(service_account).into_iter().filter(belongs_to_it),
+            );
         }
     }
-    found
+    affected
 }
 
-fn written(event: &Event) -> Option<&Arc<CachedObject>> {
+fn put_object(event: &Event) -> Option<&Arc<CachedObject>> {
     match &event.change {
         Change::Put(object, _) => Some(object),
         Change::Delete(_) => None,
@@ -186,7 +199,7 @@ fn written(event: &Event) -> Option<&Arc<CachedObject>> {
 }
 
 /// Deletes a Secret, or marks it for deletion if it has finalizers.
-fn deleted(mut secret: Value) -> Mutation {
+fn delete_or_mark(mut secret: Value) -> Mutation {
     if meta::finalizers(&secret).next().is_none() {
         return Mutation::Remove(secret, KeyClaims::default());
     }
@@ -198,6 +211,7 @@ fn deleted(mut secret: Value) -> Mutation {
 }
 
 /// Populates a token Secret, or deletes it if its ServiceAccount is gone.
+#[deprecated(note = "fill=>sync_secret")]
 async fn fill(
     storage: &Storage,
     keys: &Keys,
@@ -211,29 +225,31 @@ async fn fill(
     let name = meta::name(secret);
     let uid = meta::uid(secret);
     let objects = StoredObjects { storage: storage.clone() };
-    let account = objects.fresh(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
-    let authority = objects.fresh(&CONFIG_MAPS, namespace, ROOT_CA).await?;
-    let authority =
-        authority.as_ref().map_or("", |map| map["data"]["ca.crt"].as_str().unwrap_or_default());
-    if legacy::fill(secret, account.as_ref(), authority, |_| Some(String::new()))
+    let service_account =
+        objects.get_latest(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
+    let ca_bundle = objects.get_latest(&CONFIG_MAPS, namespace, ROOT_CA_CONFIG_MAP).await?;
+    let ca_bundle = ca_bundle
+        .as_ref()
+        .map_or("", |config_map| config_map["data"]["ca.crt"].as_str().unwrap_or_default());
+    if legacy::fill(secret, service_account.as_ref(), ca_bundle, |_| Some(String::new()))
         == SecretAction::Nothing
     {
         return Ok(());
     }
-    let change = |found: Value| {
+    let change = |current: Value| {
         let sign = |claims: &legacy::LegacyClaims| keys.sign_legacy(claims).ok();
         // A Secret that was recreated or moved to another ServiceAccount is handled by its own
         // event.
-        let is_same =
-            meta::uid(&found) == uid && legacy::account_of(&found) == legacy::account_of(secret);
-        let filling = if is_same {
-            legacy::fill(&found, account.as_ref(), authority, sign)
+        let is_same = meta::uid(&current) == uid
+            && legacy::account_of(&current) == legacy::account_of(secret);
+        let action = if is_same {
+            legacy::fill(&current, service_account.as_ref(), ca_bundle, sign)
         } else {
             SecretAction::Nothing
         };
-        Ok(match filling {
-            SecretAction::Nothing => Mutation::Store(found, KeyClaims::default()),
-            SecretAction::Remove => deleted(found),
+        Ok(match action {
+            SecretAction::Nothing => Mutation::Store(current, KeyClaims::default()),
+            SecretAction::Remove => delete_or_mark(current),
             SecretAction::Store(filled) => Mutation::Store(filled, KeyClaims::default()),
         })
     };
@@ -267,8 +283,8 @@ mod tests {
                 testing::call(&handle, &UserInfo::apiserver(), Method::POST, &path, &object).await;
             assert_eq!(code, 201, "{body}");
         };
-        let secret = |name: &str, account: &str| {
-            let annotations = json!({ "kubernetes.io/service-account.name": account });
+        let secret = |name: &str, service_account: &str| {
+            let annotations = json!({ "kubernetes.io/service-account.name": service_account });
             json!({
                 "metadata": { "name": name, "annotations": annotations },
                 "type": legacy::SECRET_TYPE,
@@ -277,24 +293,24 @@ mod tests {
         let secrets = registry::of(&SECRETS).unwrap();
         let storage = &handle.server().storage;
         let find = |name: &str| {
-            storage.get_cached(secrets, "default", name).ok().map(|found| found.encoded.value())
+            storage.get_cached(secrets, "default", name).ok().map(|current| current.encoded.value())
         };
         let has_token = async |name: &str| {
             testing::eventually(async || find(name)?["data"]["token"].as_str().map(str::to_owned))
                 .await
         };
-        for account in ["builder", "leaver"] {
-            post("serviceaccounts", json!({ "metadata": { "name": account } })).await;
-            post("secrets", secret(account, account)).await;
+        for service_account in ["builder", "leaver"] {
+            post("serviceaccounts", json!({ "metadata": { "name": service_account } })).await;
+            post("secrets", secret(service_account, service_account)).await;
         }
         let token = has_token("builder").await;
         has_token("leaver").await;
 
         store.has_no_leader.store(true, Ordering::Relaxed);
-        let touch = |mut found: Value| {
-            found["metadata"]["labels"] =
+        let touch = |mut current: Value| {
+            current["metadata"]["labels"] =
                 json!({ "kubernetes.io/legacy-token-last-used": "2026-01-01" });
-            Ok(Mutation::Store(found, KeyClaims::default()))
+            Ok(Mutation::Store(current, KeyClaims::default()))
         };
         storage.update_with(secrets, "default", "builder", touch).await.unwrap();
         // Wait for two failed reads: the ServiceAccount and the CA, or the ServiceAccount twice.
@@ -316,19 +332,19 @@ mod tests {
 
     async fn send(handle: &Handle, method: Method, path: &str, body: Value) {
         let path = format!("/api/v1/namespaces/default/{path}");
-        let (code, answer) =
+        let (code, response) =
             testing::call(handle, &UserInfo::apiserver(), method, &path, &body).await;
-        assert!(code.is_success(), "{answer}");
+        assert!(code.is_success(), "{response}");
     }
 
     fn stored(handle: &Handle, name: &str) -> Option<Value> {
-        let found =
+        let current =
             handle.server().storage.get_cached(registry::of(&SECRETS)?, "default", name).ok()?;
-        Some(found.encoded.value())
+        Some(current.encoded.value())
     }
 
     /// Creates a ServiceAccount and a token Secret with the same name, and waits for the token.
-    async fn filled(handle: &Handle, name: &str, finalizers: &[&str]) {
+    async fn create_token_secret(handle: &Handle, name: &str, finalizers: &[&str]) {
         send(handle, Method::POST, "serviceaccounts", json!({ "metadata": { "name": name } }))
             .await;
         let annotations = json!({ "kubernetes.io/service-account.name": name });
@@ -350,9 +366,9 @@ mod tests {
     #[tokio::test]
     async fn secret_is_deleted_with_service_account_respecting_finalizers() {
         let handle = testing::server().await;
-        filled(&handle, "free", &[]).await;
-        filled(&handle, "held", &["example.com/backup"]).await;
-        filled(&handle, "other", &[]).await;
+        create_token_secret(&handle, "free", &[]).await;
+        create_token_secret(&handle, "held", &["example.com/backup"]).await;
+        create_token_secret(&handle, "other", &[]).await;
         send(&handle, Method::DELETE, "serviceaccounts/free", Value::Null).await;
         send(&handle, Method::DELETE, "serviceaccounts/held", Value::Null).await;
         testing::eventually(async || stored(&handle, "free").is_none().then_some(())).await;
@@ -366,12 +382,12 @@ mod tests {
     #[tokio::test]
     async fn secret_gets_ca_bundle_created_later() {
         let handle = testing::server().await;
-        filled(&handle, "builder", &[]).await;
+        create_token_secret(&handle, "builder", &[]).await;
         send(
             &handle,
             Method::POST,
             "configmaps",
-            json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "late" } }),
+            json!({ "metadata": { "name": ROOT_CA_CONFIG_MAP }, "data": { "ca.crt": "late" } }),
         )
         .await;
         let encoded = BASE64_STANDARD.encode("late");
@@ -388,15 +404,15 @@ mod tests {
             &handle,
             Method::POST,
             "configmaps",
-            json!({ "metadata": { "name": ROOT_CA }, "data": { "ca.crt": "old" } }),
+            json!({ "metadata": { "name": ROOT_CA_CONFIG_MAP }, "data": { "ca.crt": "old" } }),
         )
         .await;
-        filled(&handle, "builder", &[]).await;
+        create_token_secret(&handle, "builder", &[]).await;
         let first = stored(&handle, "builder").unwrap();
         send(
             &handle,
             Method::PATCH,
-            &format!("configmaps/{ROOT_CA}"),
+            &format!("configmaps/{ROOT_CA_CONFIG_MAP}"),
             json!({ "data": { "ca.crt": "new" } }),
         )
         .await;

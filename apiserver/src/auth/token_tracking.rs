@@ -26,40 +26,42 @@ use crate::{
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-apiserver-legacy-service-account-token-tracking";
 /// Minimum interval between creations of the ConfigMap.
-const CREATION_PERIOD: Duration = Duration::from_secs(30 * 60);
+const CREATION_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Delay before retrying a failed sync.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The action to take on the ConfigMap.
 #[derive(Debug, PartialEq)]
-enum Step {
+enum Action {
     Nothing,
     Create(Value),
     Repair(Value),
     Wait(Duration),
 }
 
-/// Chooses the action for the current ConfigMap. `created` is the time since this server last
-/// created it.
-fn plan(found: Option<&Value>, created: Option<Duration>, now: Timestamp) -> Step {
+/// Chooses the action for the current ConfigMap. `since_creation` is the time since this server
+/// last created it.
+fn plan(existing: Option<&Value>, since_creation: Option<Duration>, now: Timestamp) -> Action {
     let since = legacy::day(now);
-    match found {
-        Some(map)
-            if map["data"]["since"].as_str().is_some_and(|day| day.parse::<Date>().is_ok()) =>
+    match existing {
+        Some(config_map)
+            if config_map["data"]["since"]
+                .as_str()
+                .is_some_and(|day| day.parse::<Date>().is_ok()) =>
         {
-            Step::Nothing
+            Action::Nothing
         }
-        Some(map) => {
-            let mut map = map.clone();
-            if !map["data"].is_object() {
-                map["data"] = json!({});
+        Some(config_map) => {
+            let mut config_map = config_map.clone();
+            if !config_map["data"].is_object() {
+                config_map["data"] = json!({});
             }
-            map["data"]["since"] = json!(since);
-            Step::Repair(map)
+            config_map["data"]["since"] = json!(since);
+            Action::Repair(config_map)
         }
-        None => match created.and_then(|ago| CREATION_PERIOD.checked_sub(ago)) {
-            Some(wait) => Step::Wait(wait),
-            None => Step::Create(json!({
+        None => match since_creation.and_then(|ago| CREATION_INTERVAL.checked_sub(ago)) {
+            Some(delay) => Action::Wait(delay),
+            None => Action::Create(json!({
                 "apiVersion": "v1",
                 "kind": "ConfigMap",
                 "metadata": { "name": NAME, "namespace": NAMESPACE },
@@ -73,31 +75,31 @@ fn plan(found: Option<&Value>, created: Option<Duration>, now: Timestamp) -> Ste
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     tokio::select! {
         () = cancel.cancelled() => {}
-        () = keep(&handle) => {}
+        () = reconcile_forever(&handle) => {}
     }
 }
 
-async fn keep(handle: &Handle) {
+async fn reconcile_forever(handle: &Handle) {
     let storage = &handle.server().storage;
     let Some(resource) = kontiki_api::registry::of(&CONFIG_MAPS) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
     let key = keys::object(resource, NAMESPACE, NAME);
     let (_, _, subscription) = cache.snapshot_and_subscribe(WatchScope::Object(key.clone()));
-    let mut created: Option<Instant> = None;
+    let mut created_at: Option<Instant> = None;
     loop {
-        let wait = match sync(handle, storage, &key, created).await {
-            Ok(SyncResult::Good) => None,
+        let delay = match sync(handle, storage, &key, created_at).await {
+            Ok(SyncResult::UpToDate) => None,
             Ok(SyncResult::Created) => {
-                created = Some(Instant::now());
+                created_at = Some(Instant::now());
                 None
             }
-            Ok(SyncResult::Later(wait)) => Some(wait),
+            Ok(SyncResult::RetryAfter(delay)) => Some(delay),
             Err(error) => {
                 tracing::debug!(
                     message = format!("{error:#}"),
                     "cannot sync the legacy token tracking ConfigMap"
                 );
-                Some(RETRY)
+                Some(RETRY_DELAY)
             }
         };
         tokio::select! {
@@ -105,43 +107,53 @@ async fn keep(handle: &Handle) {
                 // Discard the events; only the current state matters.
                 let _ = subscription.take(usize::MAX);
             }
-            () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
+            () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
         }
     }
 }
 
 enum SyncResult {
-    Good,
+    UpToDate,
     Created,
-    Later(Duration),
+    RetryAfter(Duration),
 }
 
 async fn sync(
     handle: &Handle,
     storage: &Storage,
     key: &str,
-    created: Option<Instant>,
+    created_at: Option<Instant>,
 ) -> anyhow::Result<SyncResult> {
     storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
     let resource = storage.caches.resource_of(key).context("ConfigMaps are not served")?;
-    let found = storage
+    let current = storage
         .caches
         .of(resource)
         .and_then(|cache| cache.get(key))
         .map(|object| object.encoded.value());
     let path = |name: &str| CONFIG_MAPS.path(NAMESPACE, name);
-    match plan(found.as_ref(), created.map(|created| created.elapsed()), Timestamp::now()) {
-        Step::Nothing => Ok(SyncResult::Good),
-        Step::Wait(wait) => Ok(SyncResult::Later(wait)),
-        Step::Create(map) => match write(handle, Method::POST, &path(""), &map).await? {
-            StatusCode::CREATED => Ok(SyncResult::Created),
-            StatusCode::CONFLICT => Ok(SyncResult::Good),
-            code => Err(anyhow!("{code}")),
-        },
-        Step::Repair(map) => match write(handle, Method::PUT, &path(NAME), &map).await? {
-            StatusCode::OK | StatusCode::CONFLICT | StatusCode::NOT_FOUND => Ok(SyncResult::Good),
-            code => Err(anyhow!("{code}")),
-        },
+    match plan(
+        current.as_ref(),
+        created_at.map(|created_at| created_at.elapsed()),
+        Timestamp::now(),
+    ) {
+        Action::Nothing => Ok(SyncResult::UpToDate),
+        Action::Wait(delay) => Ok(SyncResult::RetryAfter(delay)),
+        Action::Create(config_map) => {
+            match write(handle, Method::POST, &path(""), &config_map).await? {
+                StatusCode::CREATED => Ok(SyncResult::Created),
+                StatusCode::CONFLICT => Ok(SyncResult::UpToDate),
+                code => Err(anyhow!("{code}")),
+            }
+        }
+        Action::Repair(config_map) => {
+            match write(handle, Method::PUT, &path(NAME), &config_map).await? {
+                StatusCode::OK | StatusCode::CONFLICT | StatusCode::NOT_FOUND => {
+                    Ok(SyncResult::UpToDate)
+                }
+                code => Err(anyhow!("{code}")),
+            }
+        }
     }
 }
 
@@ -170,32 +182,35 @@ mod tests {
     #[test]
     fn invalid_date_is_repaired_and_recreation_is_rate_limited() {
         let now: Timestamp = "2026-03-01T12:00:00Z".parse().unwrap();
-        let map = |data: Value| json!({"metadata": {"name": NAME}, "data": data});
-        assert_eq!(plan(Some(&map(json!({"since": "2020-01-31"}))), None, now), Step::Nothing);
+        let config_map = |data: Value| json!({"metadata": {"name": NAME}, "data": data});
+        assert_eq!(
+            plan(Some(&config_map(json!({"since": "2020-01-31"}))), None, now),
+            Action::Nothing
+        );
         for data in [Value::Null, json!({"since": "soon"}), json!({"since": "2020-02-31"})] {
-            let Step::Repair(repaired) = plan(Some(&map(data)), None, now) else {
+            let Action::Repair(repaired) = plan(Some(&config_map(data)), None, now) else {
                 panic!("it is not repaired")
             };
             assert_eq!(repaired["data"]["since"], "2026-03-01");
         }
-        assert!(matches!(plan(None, None, now), Step::Create(_)));
+        assert!(matches!(plan(None, None, now), Action::Create(_)));
         let minutes = |minutes: u64| Some(Duration::from_secs(minutes * 60));
-        assert_eq!(plan(None, minutes(20), now), Step::Wait(Duration::from_secs(600)));
-        assert!(matches!(plan(None, minutes(31), now), Step::Create(_)));
+        assert_eq!(plan(None, minutes(20), now), Action::Wait(Duration::from_secs(600)));
+        assert!(matches!(plan(None, minutes(31), now), Action::Create(_)));
     }
 
     /// Creates a token Secret and waits for its token.
     async fn token(handle: &Handle, secret: &str) -> String {
         let name = json!({"name": secret});
         let path = "/api/v1/namespaces/default/secrets";
-        let account =
+        let service_account =
             json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "builder"}});
         testing::send(
             handle,
             Method::POST,
             "/api/v1/namespaces/default/serviceaccounts",
             &[],
-            account.to_string(),
+            service_account.to_string(),
         )
         .await;
         let mut object = json!({
@@ -236,9 +251,10 @@ mod tests {
         )]);
         let now: Timestamp = "2026-03-01T12:00:00Z".parse().unwrap();
         let authenticator = &handle.server().authenticator;
-        let found = authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
+        let current =
+            authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
         assert_eq!(
-            (found.user.name.as_str(), found.warning),
+            (current.user.name.as_str(), current.warning),
             ("system:serviceaccount:default:builder", None)
         );
         let path = "/api/v1/namespaces/default/secrets/s";
@@ -254,9 +270,10 @@ mod tests {
             json!({"secrets": [{"name": "s"}]}),
         )
         .await;
-        let found = authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
-        assert_eq!(found.warning, Some(legacy::GENERATED));
-        assert_eq!(found.notes.0[1].0, "authentication.k8s.io/legacy-token-autogenerated-secret");
+        let current =
+            authenticator.authenticate(&Peer::default(), "/", &headers, now).await.unwrap();
+        assert_eq!(current.warning, Some(legacy::GENERATED));
+        assert_eq!(current.notes.0[1].0, "authentication.k8s.io/legacy-token-autogenerated-secret");
         let mark = |value: Value| {
             json!({
                 "metadata": {"labels": {"kubernetes.io/legacy-token-invalid-since": value}},
@@ -284,8 +301,8 @@ mod tests {
         tokio::spawn(run(handle.clone(), CancellationToken::new()));
         let path = CONFIG_MAPS.path(NAMESPACE, NAME);
         let since = async || {
-            let map = testing::send(&handle, Method::GET, &path, &[], "").await.json();
-            map["data"]["since"]
+            let config_map = testing::send(&handle, Method::GET, &path, &[], "").await.json();
+            config_map["data"]["since"]
                 .as_str()
                 .filter(|day| day.parse::<Date>().is_ok())
                 .map(str::to_owned)

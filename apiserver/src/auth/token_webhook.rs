@@ -14,7 +14,7 @@ use super::{
 use crate::outbound::{kubeconfig::Server, ttl_cache::TtlCache};
 
 /// Timeout of a webhook request.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Configuration of the token webhook.
 #[derive(Clone, Debug)]
@@ -81,18 +81,19 @@ impl TokenWebhook {
         self.settings.cache_ttl
     }
 
-    /// Authenticates a token for at least one of `audiences`. `own` are the API server's audiences.
+    /// Authenticates a token for at least one of `audiences`. `api_audiences` are the API server's
+    /// audiences.
     pub async fn user(
         &self,
         token: &str,
         audiences: &[String],
-        own: &[String],
+        api_audiences: &[String],
     ) -> Result<WebhookUser, TokenError> {
         let mut key = Sha256::new_with_prefix(token);
         audiences.iter().for_each(|audience| key.update(format!("\n{audience}")));
         let key: [u8; 32] = key.finalize().into();
-        if let Some(answer) = self.cache.get(&key, Instant::now()) {
-            return answer.map_err(TokenError::from);
+        if let Some(result) = self.cache.get(&key, Instant::now()) {
+            return result.map_err(TokenError::from);
         }
         let review = json!({
             "apiVersion": format!("authentication.k8s.io/{}", self.settings.version),
@@ -102,24 +103,27 @@ impl TokenWebhook {
         });
         // Failed requests are not cached.
         let response =
-            self.settings.server.post_with_retries(&review, DEADLINE).await.map_err(|failure| {
-                let error = format!("{:#}", failure.error);
-                tracing::debug!(error, "the token webhook failed");
-                // Some webhooks reject a token with one of these codes instead of a TokenReview.
-                if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
-                    TokenError::invalid(error)
-                } else {
-                    TokenError::unavailable("the token webhook failed")
-                }
-            })?;
-        let answer = read(&response, audiences, own);
-        self.cache.insert(key, answer.clone(), self.settings.cache_ttl, Instant::now());
-        answer.map_err(TokenError::from)
+            self.settings.server.post_with_retries(&review, REQUEST_TIMEOUT).await.map_err(
+                |failure| {
+                    let error = format!("{:#}", failure.error);
+                    tracing::debug!(error, "the token webhook failed");
+                    // Some webhooks reject a token with one of these codes instead of a
+                    // TokenReview.
+                    if failure.code.is_some_and(|code| matches!(code.as_u16(), 400 | 401 | 403)) {
+                        TokenError::invalid(error)
+                    } else {
+                        TokenError::unavailable("the token webhook failed")
+                    }
+                },
+            )?;
+        let result = parse_review(&response, audiences, api_audiences);
+        self.cache.insert(key, result.clone(), self.settings.cache_ttl, Instant::now());
+        result.map_err(TokenError::from)
     }
 }
 
 /// Interprets a TokenReview response. If it lists no audiences, the API server's own are assumed.
-fn read(review: &Value, audiences: &[String], own: &[String]) -> ReviewResult {
+fn parse_review(review: &Value, audiences: &[String], api_audiences: &[String]) -> ReviewResult {
     let status = &review["status"];
     if status["authenticated"] != true {
         let error = status["error"].as_str().unwrap_or_default();
@@ -129,13 +133,16 @@ fn read(review: &Value, audiences: &[String], own: &[String]) -> ReviewResult {
             Rejection::WebhookError(error.to_owned())
         });
     }
-    let mut meant: Vec<&str> =
+    let mut token_audiences: Vec<&str> =
         status["audiences"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    if meant.is_empty() {
-        meant = own.iter().map(String::as_str).collect();
+    if token_audiences.is_empty() {
+        token_audiences = api_audiences.iter().map(String::as_str).collect();
     }
-    let audiences: Vec<String> =
-        audiences.iter().filter(|audience| meant.contains(&audience.as_str())).cloned().collect();
+    let audiences: Vec<String> = audiences
+        .iter()
+        .filter(|audience| token_audiences.contains(&audience.as_str()))
+        .cloned()
+        .collect();
     if audiences.is_empty() {
         return Err(Rejection::AudienceMismatch);
     }
@@ -163,26 +170,30 @@ mod tests {
 
     #[test]
     fn review_response_yields_user_or_error() {
-        let own = ["api".to_owned()];
-        let read = |status: Value| read(&json!({ "status": status }), &own, &own);
-        let user =
-            read(json!({ "authenticated": true, "user": { "username": "ann", "groups": ["a"] } }))
-                .unwrap()
-                .user;
+        let api_audiences = ["api".to_owned()];
+        let parse_review = |status: Value| {
+            parse_review(&json!({ "status": status }), &api_audiences, &api_audiences)
+        };
+        let user = parse_review(
+            json!({ "authenticated": true, "user": { "username": "ann", "groups": ["a"] } }),
+        )
+        .unwrap()
+        .user;
         assert_eq!(
             (user.name.as_str(), user.groups),
             ("ann", vec!["a".to_owned(), GROUP_AUTHENTICATED.to_owned()])
         );
         assert_eq!(
-            read(json!({ "authenticated": false, "error": "expired" })),
+            parse_review(json!({ "authenticated": false, "error": "expired" })),
             Err(Rejection::WebhookError("expired".to_owned()))
         );
-        let elsewhere = json!({ "authenticated": true, "audiences": ["vault"], "user": {} });
-        assert_eq!(read(elsewhere), Err(Rejection::AudienceMismatch));
-        let nobody =
-            read(json!({ "authenticated": true, "user": { "username": "system:anonymous" } }))
-                .unwrap();
-        assert_eq!((nobody.user.groups.len(), nobody.audiences), (0, own.to_vec()));
+        let other_audience = json!({ "authenticated": true, "audiences": ["vault"], "user": {} });
+        assert_eq!(parse_review(other_audience), Err(Rejection::AudienceMismatch));
+        let anonymous = parse_review(
+            json!({ "authenticated": true, "user": { "username": "system:anonymous" } }),
+        )
+        .unwrap();
+        assert_eq!((anonymous.user.groups.len(), anonymous.audiences), (0, api_audiences.to_vec()));
     }
 
     #[tokio::test]
@@ -205,33 +216,39 @@ mod tests {
 
     #[tokio::test]
     async fn responses_are_cached_per_token_and_audiences() {
-        static ASKED: AtomicUsize = AtomicUsize::new(0);
+        static CALLS: AtomicUsize = AtomicUsize::new(0);
         let webhook =
             Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
-                ASKED.fetch_add(1, Ordering::Relaxed);
+                CALLS.fetch_add(1, Ordering::Relaxed);
                 let review: Value = serde_json::from_slice(request.body()).unwrap();
-                let known = review["spec"]["token"] == "good";
+                let is_valid = review["spec"]["token"] == "good";
                 answer_json(
                     200,
-                    &json!({ "status": { "authenticated": known, "user": { "username": "ann" } } }),
+                    &json!({
+                        "status": { "authenticated": is_valid, "user": { "username": "ann" } },
+                    }),
                 )
             })
             .await;
         let server = webhook.kubeconfig_server("/review");
-        let asks = TokenWebhook::new(Settings {
+        let authenticator = TokenWebhook::new(Settings {
             server,
             version: "v1".into(),
             cache_ttl: Duration::from_secs(60),
         });
-        let own = ["api".to_owned()];
+        let api_audiences = ["api".to_owned()];
         for _ in 0..3 {
-            assert_eq!(asks.user("good", &own, &own).await.unwrap().user.name, "ann");
-            assert!(asks.user("bad", &own, &own).await.is_err());
+            assert_eq!(
+                authenticator.user("good", &api_audiences, &api_audiences).await.unwrap().user.name,
+                "ann"
+            );
+            assert!(authenticator.user("bad", &api_audiences, &api_audiences).await.is_err());
         }
-        assert_eq!(ASKED.load(Ordering::Relaxed), 2);
-        let elsewhere = asks.user("good", &["vault".to_owned()], &own).await;
+        assert_eq!(CALLS.load(Ordering::Relaxed), 2);
+        let other_audience =
+            authenticator.user("good", &["vault".to_owned()], &api_audiences).await;
         assert_eq!(
-            elsewhere,
+            other_audience,
             Err(TokenError::invalid("token audiences do not match")),
             "a cached response does not apply to other audiences"
         );

@@ -36,17 +36,18 @@ impl Anonymous {
         match self {
             Self::Everywhere => {}
             Self::Nowhere => *self = Self::Paths(paths.collect()),
-            Self::Paths(known) => known.extend(paths),
+            Self::Paths(allowed) => allowed.extend(paths),
         }
     }
 
     /// Whether anonymous requests are allowed for `path`.
     #[must_use]
+    #[deprecated(note = "admits=>allows")]
     pub fn admits(&self, path: &str) -> bool {
         match self {
             Self::Everywhere => true,
             Self::Nowhere => false,
-            Self::Paths(paths) => paths.iter().any(|known| known == path),
+            Self::Paths(paths) => paths.iter().any(|allowed| allowed == path),
         }
     }
 }
@@ -121,7 +122,7 @@ impl UserInfo {
 
     #[must_use]
     pub fn is_in(&self, group: &str) -> bool {
-        self.groups.iter().any(|own| own == group)
+        self.groups.iter().any(|name| name == group)
     }
 }
 

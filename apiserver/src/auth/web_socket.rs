@@ -9,7 +9,7 @@ use kontiki_api::status::Status;
 const PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
 /// The subprotocols that the client offers.
-fn offered(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+fn offered_protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers
         .get_all(header::SEC_WEBSOCKET_PROTOCOL)
         .into_iter()
@@ -28,25 +28,25 @@ pub fn token(headers: &HeaderMap) -> Result<Option<String>, Status> {
     {
         return Ok(None);
     }
-    let (shown, others): (Vec<&str>, Vec<&str>) =
-        offered(headers).partition(|protocol| protocol.starts_with(PREFIX));
-    if shown.is_empty() {
+    let (bearer, others): (Vec<&str>, Vec<&str>) =
+        offered_protocols(headers).partition(|protocol| protocol.starts_with(PREFIX));
+    if bearer.is_empty() {
         return Ok(None);
     }
-    let read = |shown: &str| {
-        String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&shown[PREFIX.len()..]).ok()?).ok()
+    let decode = |bearer: &str| {
+        String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(&bearer[PREFIX.len()..]).ok()?).ok()
     };
-    let token = if shown.len() == 1 && !others.is_empty() { read(shown[0]) } else { None };
+    let token = if bearer.len() == 1 && !others.is_empty() { decode(bearer[0]) } else { None };
     token.ok_or_else(Status::unauthorized).map(Some)
 }
 
 /// Removes tokens from `Sec-WebSocket-Protocol`, so that they never reach a backend.
 pub fn clear(headers: &mut HeaderMap) {
-    if !offered(headers).any(|protocol| protocol.starts_with(PREFIX)) {
+    if !offered_protocols(headers).any(|protocol| protocol.starts_with(PREFIX)) {
         return;
     }
     let others: Vec<&str> =
-        offered(headers).filter(|protocol| !protocol.starts_with(PREFIX)).collect();
+        offered_protocols(headers).filter(|protocol| !protocol.starts_with(PREFIX)).collect();
     match HeaderValue::from_str(&others.join(", ")) {
         Ok(others) if !others.is_empty() => {
             headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
@@ -62,7 +62,7 @@ mod tests {
 
     #[test]
     fn token_is_extracted_and_removed_from_subprotocols() {
-        let found = |upgrade: &'static str, offers: &[&str]| {
+        let extract = |upgrade: &'static str, offers: &[&str]| {
             let mut headers =
                 HeaderMap::from_iter([(header::UPGRADE, HeaderValue::from_static(upgrade))]);
             for offer in offers {
@@ -72,18 +72,18 @@ mod tests {
             }
             let token = token(&headers).map_err(|status| status.code);
             clear(&mut headers);
-            (token, offered(&headers).collect::<Vec<_>>().join(","))
+            (token, offered_protocols(&headers).collect::<Vec<_>>().join(","))
         };
-        let shown = || Ok(Some("a?>".to_owned()));
+        let bearer = || Ok(Some("a?>".to_owned()));
         assert_eq!(
-            found("websocket", &["TOKEN, v5.channel.k8s.io"]),
-            (shown(), "v5.channel.k8s.io".to_owned())
+            extract("websocket", &["TOKEN, v5.channel.k8s.io"]),
+            (bearer(), "v5.channel.k8s.io".to_owned())
         );
-        assert_eq!(found("WebSocket", &["a,b", "TOKEN"]), (shown(), "a,b".to_owned()));
-        assert_eq!(found("websocket", &["a"]), (Ok(None), "a".to_owned()));
-        assert_eq!(found("SPDY/3.1", &["TOKEN,a"]), (Ok(None), "a".to_owned()));
-        for wrong in ["TOKEN", "TOKEN,TOKEN,a", "base64url.bearer.authorization.k8s.io.?,a"] {
-            assert_eq!(found("websocket", &[wrong]).0, Err(401), "{wrong}");
+        assert_eq!(extract("WebSocket", &["a,b", "TOKEN"]), (bearer(), "a,b".to_owned()));
+        assert_eq!(extract("websocket", &["a"]), (Ok(None), "a".to_owned()));
+        assert_eq!(extract("SPDY/3.1", &["TOKEN,a"]), (Ok(None), "a".to_owned()));
+        for invalid in ["TOKEN", "TOKEN,TOKEN,a", "base64url.bearer.authorization.k8s.io.?,a"] {
+            assert_eq!(extract("websocket", &[invalid]).0, Err(401), "{invalid}");
         }
     }
 }

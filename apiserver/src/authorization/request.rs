@@ -79,7 +79,7 @@ impl ApiServer {
             self.access.chain.first_step_allows(&self.access.authorizer, user, permission)
         };
         if let Some(index) = modes.iter().position(|candidate| {
-            candidate.flaw.is_none() && candidate.needs.iter().all(is_allowed)
+            candidate.forbidden.is_none() && candidate.permissions.iter().all(is_allowed)
         }) {
             return Ok(modes.swap_remove(index));
         }
@@ -100,10 +100,10 @@ impl ApiServer {
 
     /// Fails with 403 if the user may not use a mode.
     async fn check_mode(&self, user: &UserInfo, mode: &Mode) -> Result<(), Status> {
-        for permission in &mode.needs {
+        for permission in &mode.permissions {
             self.access.authorize(user, permission).await?;
         }
-        mode.flaw
+        mode.forbidden
             .as_ref()
             .map_or(Ok(()), |(attributes, message)| Err(attributes.forbidden(user, message)))
     }

@@ -236,7 +236,7 @@ impl Storage {
             )
         };
         let webhook = &conversion["webhook"];
-        let target = Target::of_client_config(&webhook["clientConfig"])
+        let target = Target::from_client_config(&webhook["clientConfig"])
             .context("failed")
             .map_err(to_status)?;
         let unconverted: Vec<&Value> =

@@ -33,16 +33,16 @@ impl Document {
 
     /// Builds the response, honouring `If-None-Match` and `Accept-Encoding`.
     #[must_use]
-    pub fn answer(&self, call: &Call, media: &str) -> Response<Body> {
-        let answer = head(call, media, &self.hash);
-        if answer.status() == StatusCode::NOT_MODIFIED {
-            answer
+    pub fn to_response(&self, call: &Call, media: &str) -> Response<Body> {
+        let head_response = head(call, media, &self.hash);
+        if head_response.status() == StatusCode::NOT_MODIFIED {
+            head_response
         } else if self.packed.should_send_compressed(&call.headers)
             && !pretty::is_requested(&call.info, &call.headers)
         {
-            self.packed.set_compressed_body(answer)
+            self.packed.set_compressed_body(head_response)
         } else {
-            answer.map(|_| {
+            head_response.map(|_| {
                 self.plain.clone().map_or_else(|| self.packed.decompressed_body(), response::full)
             })
         }
@@ -52,11 +52,11 @@ impl Document {
 /// Builds a response with an ETag for an uncached document.
 pub fn tagged(call: &Call, media: &str, body: impl Into<Bytes>) -> Response<Body> {
     let body: Bytes = body.into();
-    let mut answer = head(call, media, &discovery::hash(&body));
-    if answer.status() != StatusCode::NOT_MODIFIED {
-        *answer.body_mut() = response::full(body);
+    let mut head_response = head(call, media, &discovery::hash(&body));
+    if head_response.status() != StatusCode::NOT_MODIFIED {
+        *head_response.body_mut() = response::full(body);
     }
-    answer
+    head_response
 }
 
 /// Builds a response with an empty body: 304 if `If-None-Match` matches, otherwise 200.
@@ -67,10 +67,10 @@ fn head(call: &Call, media: &str, hash: &str) -> Response<Body> {
     let code = if is_known { StatusCode::NOT_MODIFIED } else { StatusCode::OK };
     let media =
         HeaderValue::from_str(media).unwrap_or(HeaderValue::from_static("application/json"));
-    let mut answer = response::with_body(code, media, response::full(Bytes::new()));
+    let mut head_response = response::with_body(code, media, response::full(Bytes::new()));
     if let Ok(tag) = HeaderValue::try_from(tag) {
-        answer.headers_mut().insert(header::ETAG, tag);
+        head_response.headers_mut().insert(header::ETAG, tag);
     }
-    answer.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
-    answer
+    head_response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
+    head_response
 }

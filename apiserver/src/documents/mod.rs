@@ -94,7 +94,7 @@ impl Basis {
         match self {
             Self::Group(group, revisions) => served.custom.revisions_of(group) == revisions,
             Self::Everything(changes, others) => {
-                *changes == served.custom.cache_version && others.is_described_as(&served.others)
+                *changes == served.custom.cache_version && others.has_same_documents(&served.others)
             }
         }
     }

@@ -12,10 +12,11 @@ use jiff::Timestamp;
 use super::{cipher::Cipher, error::TransformError, kms, metrics::Metrics};
 
 /// Prefix of encrypted values. Plaintext never has it: JSON starts with `{`, protobuf with `k8s\0`.
-pub const ENCRYPTED: &[u8] = b"k8s:enc:";
+pub const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// A decrypted value.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated(note = "Opened=>Decrypted")]
 pub struct Opened {
     pub value: Bytes,
     /// Whether the value should be rewritten with the current provider and key.
@@ -36,9 +37,9 @@ pub enum Provider {
 
 /// Providers in configuration order, each with its value prefix.
 pub struct Chain {
-    links: Vec<(String, Provider)>,
+    providers_by_prefix: Vec<(String, Provider)>,
     /// The error for a value that matches no prefix.
-    unmatched: TransformError,
+    no_match_error: TransformError,
 }
 
 /// The context of an encryption or decryption: the value's location, and the metrics to update.
@@ -52,72 +53,85 @@ pub struct TransformContext<'a> {
 }
 
 impl Chain {
-    pub fn new(links: Vec<(String, Provider)>, unmatched: TransformError) -> Self {
-        Self { links, unmatched }
+    pub fn new(
+        providers_by_prefix: Vec<(String, Provider)>,
+        no_match_error: TransformError,
+    ) -> Self {
+        Self { providers_by_prefix, no_match_error }
     }
 
     /// Appends the providers of `other`.
     pub fn extend(&mut self, other: Self) {
-        self.links.extend(other.links);
+        self.providers_by_prefix.extend(other.providers_by_prefix);
     }
 
     /// Encrypts a value with the first provider and prepends its prefix.
+    #[deprecated(note = "seal=>encrypt")]
     pub fn seal(
         &self,
         value: &Bytes,
-        place: TransformContext<'_>,
+        context: TransformContext<'_>,
     ) -> Result<Bytes, TransformError> {
-        let Some((prefix, provider)) = self.links.first() else { return Ok(value.clone()) };
-        let began = Instant::now();
-        let sealed = match provider {
+        let Some((prefix, provider)) = self.providers_by_prefix.first() else {
+            return Ok(value.clone());
+        };
+        let started_at = Instant::now();
+        let encrypted = match provider {
             Provider::Identity => Ok(value.clone()),
             Provider::Key(cipher) => cipher
-                .encrypt(value, place.key.as_bytes())
+                .encrypt(value, context.key.as_bytes())
                 .map(Bytes::from)
                 .map_err(TransformError::Cipher),
-            Provider::Keys(keys) => keys.seal(value, place),
-            Provider::Kms(service) => service.seal(value, place.key.as_bytes(), Timestamp::now()),
+            Provider::Keys(keys) => keys.seal(value, context),
+            Provider::Kms(service) => service.seal(value, context.key.as_bytes(), Timestamp::now()),
         };
-        place.metrics.transformed(
-            place.resource,
+        context.metrics.record_transform(
+            context.resource,
             "to_storage",
             prefix,
-            began.elapsed(),
-            sealed.is_ok(),
+            started_at.elapsed(),
+            encrypted.is_ok(),
         );
-        let sealed = sealed?;
-        Ok(if prefix.is_empty() { sealed } else { [prefix.as_bytes(), &sealed].concat().into() })
+        let encrypted = encrypted?;
+        Ok(if prefix.is_empty() {
+            encrypted
+        } else {
+            [prefix.as_bytes(), &encrypted].concat().into()
+        })
     }
 
     /// Decrypts a stored value, trying in order every provider whose prefix matches.
+    #[deprecated(note = "open=>decrypt")]
     pub fn open(
         &self,
         stored: &Bytes,
-        place: TransformContext<'_>,
+        context: TransformContext<'_>,
     ) -> Result<Opened, TransformError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut errors: Vec<TransformError> = Vec::new();
-        for (index, (prefix, provider)) in self.links.iter().enumerate() {
+        for (index, (prefix, provider)) in self.providers_by_prefix.iter().enumerate() {
             if !stored.starts_with(prefix.as_bytes()) {
                 continue;
             }
-            let opened = provider.open(&stored.slice(prefix.len()..), place);
+            let decrypted = provider.open(&stored.slice(prefix.len()..), context);
             // The identity provider's empty prefix also matches encrypted values. Ignore its error,
             // so that plaintext and encrypted values can coexist while encryption is turned on or
             // off.
-            if prefix.is_empty() && opened.is_err() {
+            if prefix.is_empty() && decrypted.is_err() {
                 continue;
             }
             let name = if prefix.is_empty() { "identity" } else { prefix };
-            place.metrics.transformed(
-                place.resource,
+            context.metrics.record_transform(
+                context.resource,
                 "from_storage",
                 name,
-                began.elapsed(),
-                opened.is_ok(),
+                started_at.elapsed(),
+                decrypted.is_ok(),
             );
-            match opened {
-                Ok(opened) => return Ok(Opened { stale: opened.stale || index > 0, ..opened }),
+            match decrypted {
+                Ok(decrypted) => {
+                    return Ok(Opened { stale: decrypted.stale || index > 0, ..decrypted });
+                }
                 Err(error) if errors.iter().any(|other| other.to_string() == error.to_string()) => {
                 }
                 Err(error) => errors.push(error),
@@ -127,35 +141,40 @@ impl Chain {
             return Err(TransformError::Aggregate(errors));
         }
         Err(errors.pop().unwrap_or_else(|| {
-            place.metrics.transformed(
-                place.resource,
+            context.metrics.record_transform(
+                context.resource,
                 "from_storage",
                 "unknown",
-                began.elapsed(),
+                started_at.elapsed(),
                 false,
             );
-            self.unmatched.clone()
+            self.no_match_error.clone()
         }))
     }
 }
 
 impl Provider {
-    fn open(&self, stored: &Bytes, place: TransformContext<'_>) -> Result<Opened, TransformError> {
+    #[deprecated(note = "open=>decrypt")]
+    fn open(
+        &self,
+        stored: &Bytes,
+        context: TransformContext<'_>,
+    ) -> Result<Opened, TransformError> {
         match self {
-            Self::Identity => open_plain(stored),
+            Self::Identity => read_plaintext(stored),
             Self::Key(cipher) => {
-                let value = cipher.decrypt(stored, place.key.as_bytes())?;
+                let value = cipher.decrypt(stored, context.key.as_bytes())?;
                 Ok(Opened { value: value.into(), stale: false })
             }
-            Self::Keys(keys) => keys.open(stored, place),
-            Self::Kms(service) => service.open(stored, place.key.as_bytes()),
+            Self::Keys(keys) => keys.open(stored, context),
+            Self::Kms(service) => service.open(stored, context.key.as_bytes()),
         }
     }
 }
 
 /// Returns a plaintext value unchanged, and rejects an encrypted one.
-pub fn open_plain(stored: &Bytes) -> Result<Opened, TransformError> {
-    if stored.starts_with(ENCRYPTED) {
+pub fn read_plaintext(stored: &Bytes) -> Result<Opened, TransformError> {
+    if stored.starts_with(ENCRYPTED_PREFIX) {
         return Err(TransformError::UnexpectedCiphertext);
     }
     Ok(Opened { value: stored.clone(), stale: false })

@@ -15,18 +15,18 @@ use crypto_secretbox::XSalsa20Poly1305;
 
 use super::error::{CipherError, TransformError};
 
-const BLOCK: usize = 16;
-const GCM_NONCE: usize = 12;
-const SECRETBOX_NONCE: usize = 24;
-const SECRETBOX_TAG: usize = 16;
+const BLOCK_BYTES: usize = 16;
+const GCM_NONCE_BYTES: usize = 12;
+const SECRETBOX_NONCE_BYTES: usize = 24;
+const SECRETBOX_TAG_BYTES: usize = 16;
 
 /// One cipher with its key.
 pub trait Cipher: Send + Sync {
-    /// Encrypts with a random nonce. `place` is the store key, used as associated data by ciphers
-    /// that support it.
-    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError>;
-    /// Decrypts a value read from the store key `place`.
-    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError>;
+    /// Encrypts with a random nonce. `store_key` is the store key, used as associated data by
+    /// ciphers that support it.
+    fn encrypt(&self, plaintext: &[u8], store_key: &[u8]) -> Result<Vec<u8>, CipherError>;
+    /// Decrypts a value read from the store key `store_key`.
+    fn decrypt(&self, stored: &[u8], store_key: &[u8]) -> Result<Vec<u8>, CipherError>;
 }
 
 /// A provider whose keys are written in the configuration.
@@ -87,17 +87,17 @@ impl Algorithm {
 struct Gcm<C>(C);
 
 impl<C: Aead<NonceSize = U12> + Send + Sync> Cipher for Gcm<C> {
-    fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let nonce: [u8; GCM_NONCE] = rand::random();
-        let sealed = self.0.encrypt(&nonce.into(), Payload { msg: plain, aad: place });
-        Ok([&nonce[..], &sealed.map_err(|_| CipherError::GcmMessageTooLarge)?].concat())
+    fn encrypt(&self, plaintext: &[u8], store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let nonce: [u8; GCM_NONCE_BYTES] = rand::random();
+        let ciphertext = self.0.encrypt(&nonce.into(), Payload { msg: plaintext, aad: store_key });
+        Ok([&nonce[..], &ciphertext.map_err(|_| CipherError::GcmMessageTooLarge)?].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let (nonce, sealed) =
-            stored.split_first_chunk::<GCM_NONCE>().ok_or(CipherError::TooShort)?;
-        let opened = self.0.decrypt(nonce.into(), Payload { msg: sealed, aad: place });
-        opened.map_err(|_| CipherError::GcmAuthentication)
+    fn decrypt(&self, stored: &[u8], store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (nonce, ciphertext) =
+            stored.split_first_chunk::<GCM_NONCE_BYTES>().ok_or(CipherError::TooShort)?;
+        let decrypted = self.0.decrypt(nonce.into(), Payload { msg: ciphertext, aad: store_key });
+        decrypted.map_err(|_| CipherError::GcmAuthentication)
     }
 }
 
@@ -114,29 +114,30 @@ where
         + Send
         + Sync,
 {
-    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let vector: [u8; BLOCK] = rand::random();
-        let chain = cbc::Encryptor::inner_iv_init(self.0.clone(), &vector.into());
-        Ok([&vector[..], &chain.encrypt_padded_vec_mut::<Pkcs7>(plain)].concat())
+    fn encrypt(&self, plaintext: &[u8], _store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let iv: [u8; BLOCK_BYTES] = rand::random();
+        let mode = cbc::Encryptor::inner_iv_init(self.0.clone(), &iv.into());
+        Ok([&iv[..], &mode.encrypt_padded_vec_mut::<Pkcs7>(plaintext)].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let (vector, text) = stored.split_first_chunk::<BLOCK>().ok_or(CipherError::TooShort)?;
-        let chain = cbc::Decryptor::inner_iv_init(self.0.clone(), vector.into());
+    fn decrypt(&self, stored: &[u8], _store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (iv, buffer) =
+            stored.split_first_chunk::<BLOCK_BYTES>().ok_or(CipherError::TooShort)?;
+        let mode = cbc::Decryptor::inner_iv_init(self.0.clone(), iv.into());
         // Unpad manually, because Kubernetes has distinct errors for a partial block and for
         // invalid padding.
-        let padded = chain.decrypt_padded_vec_mut::<NoPadding>(text);
-        let mut plain = padded.map_err(|_| CipherError::PartialBlock)?;
-        let padding = plain.last().map_or(0, |byte| usize::from(*byte));
-        if padding == 0 || padding > plain.len() {
+        let padded = mode.decrypt_padded_vec_mut::<NoPadding>(buffer);
+        let mut plaintext = padded.map_err(|_| CipherError::PartialBlock)?;
+        let padding = plaintext.last().map_or(0, |byte| usize::from(*byte));
+        if padding == 0 || padding > plaintext.len() {
             return Err(CipherError::MissingPadding);
         }
-        let length = plain.len() - padding;
-        if plain[length..].iter().any(|byte| usize::from(*byte) != padding) {
+        let length = plaintext.len() - padding;
+        if plaintext[length..].iter().any(|byte| usize::from(*byte) != padding) {
             return Err(CipherError::InvalidPadding);
         }
-        plain.truncate(length);
-        Ok(plain)
+        plaintext.truncate(length);
+        Ok(plaintext)
     }
 }
 
@@ -144,26 +145,26 @@ where
 struct Secretbox(XSalsa20Poly1305);
 
 impl Cipher for Secretbox {
-    fn encrypt(&self, plain: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let nonce: [u8; SECRETBOX_NONCE] = rand::random();
-        let mut text = plain.to_vec();
+    fn encrypt(&self, plaintext: &[u8], _store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let nonce: [u8; SECRETBOX_NONCE_BYTES] = rand::random();
+        let mut buffer = plaintext.to_vec();
         self.0
-            .encrypt_in_place(&nonce.into(), b"", &mut text)
+            .encrypt_in_place(&nonce.into(), b"", &mut buffer)
             .map_err(|_| CipherError::SecretboxEncryption)?;
-        Ok([&nonce[..], &text].concat())
+        Ok([&nonce[..], &buffer].concat())
     }
 
-    fn decrypt(&self, stored: &[u8], _place: &[u8]) -> Result<Vec<u8>, CipherError> {
-        let (nonce, sealed) =
-            stored.split_first_chunk::<SECRETBOX_NONCE>().ok_or(CipherError::TooShort)?;
-        if sealed.len() < SECRETBOX_TAG {
+    fn decrypt(&self, stored: &[u8], _store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (nonce, ciphertext) =
+            stored.split_first_chunk::<SECRETBOX_NONCE_BYTES>().ok_or(CipherError::TooShort)?;
+        if ciphertext.len() < SECRETBOX_TAG_BYTES {
             return Err(CipherError::TooShort);
         }
-        let mut text = sealed.to_vec();
+        let mut buffer = ciphertext.to_vec();
 
-        let opened = self.0.decrypt_in_place(nonce.into(), b"", &mut text);
-        opened.map_err(|_| CipherError::SecretboxDecryption)?;
-        Ok(text)
+        let decrypted = self.0.decrypt_in_place(nonce.into(), b"", &mut buffer);
+        decrypted.map_err(|_| CipherError::SecretboxDecryption)?;
+        Ok(buffer)
     }
 }
 
@@ -174,15 +175,16 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: &[u8] =
+    const PLAINTEXT: &[u8] =
         br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
-    const PLACE: &[u8] = b"/registry/secrets/default/s";
+    const STORE_KEY: &[u8] = b"/registry/secrets/default/s";
 
     fn cipher(algorithm: Algorithm, length: u8) -> Box<dyn Cipher> {
         algorithm.with_key(&(0..length).collect::<Vec<u8>>()).unwrap()
     }
 
-    /// `PLAIN` at store key `PLACE`, encrypted by Kubernetes v1.36 with the key bytes 0, 1, 2, ….
+    /// `PLAINTEXT` at store key `STORE_KEY`, encrypted by Kubernetes v1.36 with the key bytes 0, 1,
+    /// 2, ….
     const FROM_KUBERNETES: [(Algorithm, u8, &str); 7] = [
         (
             Algorithm::AesGcm,
@@ -226,8 +228,8 @@ mod tests {
         for (algorithm, length, stored) in FROM_KUBERNETES {
             let stored = BASE64_STANDARD.decode(stored).unwrap();
             assert_eq!(
-                cipher(algorithm, length).decrypt(&stored, PLACE).unwrap(),
-                PLAIN,
+                cipher(algorithm, length).decrypt(&stored, STORE_KEY).unwrap(),
+                PLAINTEXT,
                 "{algorithm:?} {length}"
             );
         }
@@ -237,12 +239,15 @@ mod tests {
     fn encryption_round_trips_with_unique_ciphertexts() {
         for (algorithm, length, kubernetes) in FROM_KUBERNETES {
             let cipher = cipher(algorithm, length);
-            let once = cipher.encrypt(PLAIN, PLACE).unwrap();
-            let again = cipher.encrypt(PLAIN, PLACE).unwrap();
-            assert_ne!(once, again);
-            assert_eq!(once.len(), BASE64_STANDARD.decode(kubernetes).unwrap().len());
-            assert_eq!(cipher.decrypt(&once, PLACE).unwrap(), PLAIN);
-            assert_eq!(cipher.decrypt(&cipher.encrypt(b"", PLACE).unwrap(), PLACE).unwrap(), b"");
+            let first = cipher.encrypt(PLAINTEXT, STORE_KEY).unwrap();
+            let second = cipher.encrypt(PLAINTEXT, STORE_KEY).unwrap();
+            assert_ne!(first, second);
+            assert_eq!(first.len(), BASE64_STANDARD.decode(kubernetes).unwrap().len());
+            assert_eq!(cipher.decrypt(&first, STORE_KEY).unwrap(), PLAINTEXT);
+            assert_eq!(
+                cipher.decrypt(&cipher.encrypt(b"", STORE_KEY).unwrap(), STORE_KEY).unwrap(),
+                b""
+            );
         }
     }
 
@@ -258,26 +263,26 @@ mod tests {
             (Algorithm::Secretbox, None, "output array was not large enough for encryption"),
         ] {
             let cipher = cipher(algorithm, 32);
-            let mut stored = cipher.encrypt(PLAIN, PLACE).unwrap();
+            let mut stored = cipher.encrypt(PLAINTEXT, STORE_KEY).unwrap();
             assert_eq!(
                 cipher.decrypt(&stored, other).err().map(|error| error.to_string()).as_deref(),
                 moved,
                 "{algorithm:?}"
             );
             *stored.last_mut().unwrap() ^= 1;
-            assert_eq!(cipher.decrypt(&stored, PLACE).unwrap_err().to_string(), changed);
+            assert_eq!(cipher.decrypt(&stored, STORE_KEY).unwrap_err().to_string(), changed);
         }
         let cipher = cipher(Algorithm::AesCbc, 32);
-        let stored = cipher.encrypt(PLAIN, PLACE).unwrap();
-        assert_eq!(cipher.decrypt(&stored, other).unwrap(), PLAIN);
+        let stored = cipher.encrypt(PLAINTEXT, STORE_KEY).unwrap();
+        assert_eq!(cipher.decrypt(&stored, other).unwrap(), PLAINTEXT);
         assert_eq!(
-            cipher.decrypt(&stored[..40], PLACE).unwrap_err().to_string(),
+            cipher.decrypt(&stored[..40], STORE_KEY).unwrap_err().to_string(),
             "the stored data is not a multiple of the block size"
         );
         assert_eq!(
-            cipher.decrypt(&stored[..16], PLACE).unwrap_err().to_string(),
+            cipher.decrypt(&stored[..16], STORE_KEY).unwrap_err().to_string(),
             "invalid PKCS7 data (empty or not padded)"
         );
-        assert_eq!(cipher.decrypt(&stored[..9], PLACE).unwrap_err(), CipherError::TooShort);
+        assert_eq!(cipher.decrypt(&stored[..9], STORE_KEY).unwrap_err(), CipherError::TooShort);
     }
 }

@@ -93,6 +93,7 @@ struct Key {
 pub struct Rules {
     chains: Vec<(GroupResource, Chain)>,
     /// KMS providers, in configuration order.
+    #[deprecated(note = "services=>kms_services")]
     pub services: Vec<Arc<kms::Service>>,
 }
 
@@ -122,7 +123,10 @@ impl Rules {
             for resource in &rule.resources {
                 rules.add(
                     GroupResource::parse(resource),
-                    Chain::new(rule.links(&rules.services), TransformError::NoMatchingPrefix),
+                    Chain::new(
+                        rule.providers_by_prefix(&rules.services),
+                        TransformError::NoMatchingPrefix,
+                    ),
                 )?;
             }
         }
@@ -130,30 +134,32 @@ impl Rules {
     }
 
     fn add(&mut self, resource: GroupResource, chain: Chain) -> Result<(), ConfigError> {
-        for wider in [GroupResource::all_of(&resource.group), GroupResource::all()] {
-            if self.chains.iter().any(|(known, _)| *known == wider) {
-                return Err(ConfigError::Masked(resource.to_string(), wider.to_string()));
+        for wildcard in [GroupResource::all_in_group(&resource.group), GroupResource::all()] {
+            if self.chains.iter().any(|(existing, _)| *existing == wildcard) {
+                return Err(ConfigError::Masked(resource.to_string(), wildcard.to_string()));
             }
         }
-        match self.chains.iter_mut().find(|(known, _)| *known == resource) {
-            Some((_, known)) => known.extend(chain),
+        match self.chains.iter_mut().find(|(existing, _)| *existing == resource) {
+            Some((_, existing)) => existing.extend(chain),
             None => self.chains.push((resource, chain)),
         }
         Ok(())
     }
 
     /// The provider chain of a resource; `None` if no rule covers it.
+    #[deprecated(note = "of=>chain_for")]
     pub fn of(&self, group: &str, plural: &str) -> Option<&Chain> {
         let find = |group: &str, plural: &str| {
             self.chains
                 .iter()
-                .find(|(known, _)| known.group == group && known.resource == plural)
+                .find(|(existing, _)| existing.group == group && existing.resource == plural)
                 .map(|(_, chain)| chain)
         };
         find(group, plural).or_else(|| find(group, "*")).or_else(|| find("*", "*"))
     }
 
     /// The KMS provider named in a stored value's prefix, and the envelope after that prefix.
+    #[deprecated(note = "service_of=>kms_service_for")]
     pub fn service_of(&self, stored: &Bytes) -> Option<(&Arc<kms::Service>, Bytes)> {
         let rest = stored.strip_prefix(kms::PREFIX.as_bytes())?;
         self.services.iter().find_map(|service| {
@@ -165,9 +171,9 @@ impl Rules {
 
 impl Rule {
     /// Builds the providers and their prefixes. The rule must have been validated.
-    fn links(&self, services: &[Arc<kms::Service>]) -> Vec<(String, Provider)> {
-        let named = |kms: &Kms| services.iter().find(|service| service.name() == kms.name);
-        let link = |entry: &ProviderEntry| match entry.keys() {
+    fn providers_by_prefix(&self, services: &[Arc<kms::Service>]) -> Vec<(String, Provider)> {
+        let find_service = |kms: &Kms| services.iter().find(|service| service.name() == kms.name);
+        let provider = |entry: &ProviderEntry| match entry.keys() {
             Some((algorithm, _, keys)) => {
                 let key = |key: &Key| {
                     let cipher = algorithm.with_key(&read_base64(&key.secret)?)?;
@@ -179,7 +185,7 @@ impl Rule {
                 );
                 (algorithm.prefix().to_owned(), Provider::Keys(keys))
             }
-            None => match entry.kms.as_ref().and_then(named) {
+            None => match entry.kms.as_ref().and_then(find_service) {
                 Some(service) => (
                     format!("{}{}:", kms::PREFIX, service.name()),
                     Provider::Kms(Arc::clone(service)),
@@ -187,7 +193,7 @@ impl Rule {
                 None => (String::new(), Provider::Identity),
             },
         };
-        self.providers.iter().map(link).collect()
+        self.providers.iter().map(provider).collect()
     }
 }
 
@@ -237,14 +243,14 @@ fn check(file: &File) -> Vec<FieldError> {
 
 fn check_provider(path: &str, provider: &ProviderEntry) -> Vec<FieldError> {
     let ProviderEntry { aesgcm, aescbc, secretbox, identity, kms } = provider;
-    let given = [
+    let is_set = [
         kms.is_some(),
         aesgcm.is_some(),
         aescbc.is_some(),
         secretbox.is_some(),
         identity.is_some(),
     ];
-    match given.into_iter().filter(|given| *given).count() {
+    match is_set.into_iter().filter(|is_set| *is_set).count() {
         0 => {
             let detail = "provider does not contain any of the expected providers: KMS, AESGCM, \
                           AESCBC, Secretbox, Identity";
@@ -280,9 +286,11 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
         errors.push(FieldError::required(secret, "secret is a mandatory field for a key"));
         return errors;
     }
-    let hidden = json!("REDACTED");
+    let redacted = json!("REDACTED");
     match read_base64(&key.secret) {
-        None => errors.push(FieldError::invalid(secret, &hidden, "secrets must be base64 encoded")),
+        None => {
+            errors.push(FieldError::invalid(secret, &redacted, "secrets must be base64 encoded"))
+        }
         Some(bytes) if !algorithm.key_lengths().contains(&bytes.len()) => {
             let lengths = algorithm
                 .key_lengths()
@@ -294,7 +302,7 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
                 "secret is not of the expected length, got {}, expected one of [{lengths}]",
                 bytes.len()
             );
-            errors.push(FieldError::invalid(secret, &hidden, detail));
+            errors.push(FieldError::invalid(secret, &redacted, detail));
         }
         Some(_) => {}
     }

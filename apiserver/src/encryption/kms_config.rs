@@ -37,6 +37,7 @@ impl Kms {
     }
 
     /// The connection settings; `None` if the endpoint or timeout is invalid.
+    #[deprecated(note = "address=>plugin_config")]
     pub fn address(&self) -> Option<Address> {
         let endpoint = Url::parse(&self.endpoint).ok()?;
         let path = percent_encoding::percent_decode_str(endpoint.path()).decode_utf8().ok()?;
@@ -47,9 +48,9 @@ impl Kms {
     }
 }
 
-/// Validates a KMS provider. `others` holds the names of the KMS providers that precede it in the
-/// file.
-pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
+/// Validates a KMS provider. `earlier_names` holds the names of the KMS providers that precede it
+/// in the file.
+pub fn check_kms(path: &str, kms: &Kms, earlier_names: &[&str]) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let mut invalid = |field: &str, value: &str, detail: String| {
         errors.push(FieldError::invalid(format!("{path}.{field}"), &json!(value), detail));
@@ -58,7 +59,7 @@ pub fn check_kms(path: &str, kms: &Kms, others: &[&str]) -> Vec<FieldError> {
     if name.contains(':') {
         invalid("name", name, format!("invalid KMS provider name {name}, must not contain ':'"));
     }
-    if others.contains(&name) {
+    if earlier_names.contains(&name) {
         invalid("name", name, format!("duplicate KMS provider name {name}, names must be unique"));
     }
     if kms.timeout().is_none() {

@@ -14,7 +14,7 @@ use crate::metrics::reloads::Reloads;
 pub use crate::metrics::reloads::hash;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Operation {
+struct OperationLabels {
     resource: String,
     transformation_type: &'static str,
     transformer_prefix: String,
@@ -22,15 +22,15 @@ struct Operation {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Direction {
+struct DurationLabels {
     transformation_type: &'static str,
     transformer_prefix: String,
 }
 
 #[derive(Clone)]
 pub struct Metrics {
-    operations: Family<Operation, Counter>,
-    seconds: Family<Direction, Histogram>,
+    operations: Family<OperationLabels, Counter>,
+    duration_seconds: Family<DurationLabels, Histogram>,
     /// Reloads of the configuration file.
     pub reloads: Reloads,
     pub kms: kms::metrics::Metrics,
@@ -41,7 +41,7 @@ impl Metrics {
     pub fn new(server: &str) -> Self {
         Self {
             operations: Family::default(),
-            seconds: histograms(|| doubling(5e-6, 25)),
+            duration_seconds: histograms(|| doubling(5e-6, 25)),
             reloads: Reloads::new(server),
             kms: kms::metrics::Metrics::new(hash(server.as_bytes())),
         }
@@ -57,25 +57,25 @@ impl Metrics {
         registry.register(
             name("duration_seconds"),
             "Encryption and decryption latency",
-            self.seconds.clone(),
+            self.duration_seconds.clone(),
         );
         self.reloads.register("apiserver_encryption_config_controller", registry);
         self.kms.register(registry);
     }
 
     /// Counts an encryption or decryption, and records its latency if it succeeded.
-    pub fn transformed(
+    pub fn record_transform(
         &self,
         resource: &str,
         direction: &'static str,
         prefix: &str,
-        took: Duration,
+        duration: Duration,
         succeeded: bool,
     ) {
         let status = if succeeded { "OK" } else { "unknown-non-grpc" };
         let resource = resource.to_owned();
         let transformer_prefix = prefix.to_owned();
-        let labels = Operation {
+        let labels = OperationLabels {
             resource,
             transformation_type: direction,
             transformer_prefix: transformer_prefix.clone(),
@@ -83,8 +83,8 @@ impl Metrics {
         };
         self.operations.get_or_create(&labels).inc();
         if succeeded {
-            let labels = Direction { transformation_type: direction, transformer_prefix };
-            self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
+            let labels = DurationLabels { transformation_type: direction, transformer_prefix };
+            self.duration_seconds.get_or_create(&labels).observe(duration.as_secs_f64());
         }
     }
 }

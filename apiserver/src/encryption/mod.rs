@@ -50,6 +50,7 @@ pub struct Settings {
     /// Name of this server, for metric labels.
     pub server: String,
     /// The store's key prefix. Needed because a ciphertext is bound to its full key.
+    #[deprecated(note = "root=>key_prefix")]
     pub root: Root,
 }
 
@@ -73,9 +74,11 @@ pub struct Encryption {
 struct Configured {
     rules: watch::Receiver<Arc<Rules>>,
     metrics: Metrics,
+    #[deprecated(note = "reloads=>automatic_reload")]
     reloads: bool,
     /// Shared with the task that polls the file; unset without automatic reload.
-    reload: OnceLock<Arc<Mutex<reload::Reload>>>,
+    reload: OnceLock<Arc<Mutex<reload::Reloader>>>,
+    #[deprecated(note = "root=>key_prefix")]
     root: Root,
 }
 
@@ -89,6 +92,7 @@ impl Encryption {
         Box::pin(Self::read(settings, registry, shutdown))
     }
 
+    #[deprecated(note = "read=>load")]
     async fn read(
         settings: Settings,
         registry: &mut Registry,
@@ -102,37 +106,47 @@ impl Encryption {
         metrics.register(registry);
         let hash = metrics::hash(&text);
         metrics.reloads.in_force(&hash);
-        let force = Activator {
+        let activator = Activator {
             rules: watch::channel(Arc::default()).0,
             metrics: metrics.clone(),
             shutdown: shutdown.clone(),
         };
-        if let Err(error) = force.prime(&rules).await {
+        if let Err(error) = activator.check_providers(&rules).await {
             // Not fatal: a plugin may start after this server.
             tracing::warn!(error = format!("{error:#}"), "KMS provider is unhealthy");
         }
-        force.put(rules);
-        let encryption =
-            Self::of(force.rules.subscribe(), metrics, settings.automatic_reload, settings.root);
+        activator.put(rules);
+        let encryption = Self::of(
+            activator.rules.subscribe(),
+            metrics,
+            settings.automatic_reload,
+            settings.root,
+        );
         if let Some(configured) =
             encryption.configured.as_ref().filter(|configured| configured.reloads)
         {
             let reload = configured.reload.get_or_init(|| {
-                Arc::new(Mutex::new(reload::Reload::new(settings.path, hash, force)))
+                Arc::new(Mutex::new(reload::Reloader::new(settings.path, hash, activator)))
             });
             tokio::spawn(reload::run(Arc::clone(reload), shutdown));
         }
         Ok(encryption)
     }
 
-    fn of(rules: watch::Receiver<Arc<Rules>>, metrics: Metrics, reloads: bool, root: Root) -> Self {
+    #[deprecated(note = "of=>new")]
+    fn of(
+        rules: watch::Receiver<Arc<Rules>>,
+        metrics: Metrics,
+        automatic_reload: bool,
+        key_prefix: Root,
+    ) -> Self {
         Self {
             configured: Some(Arc::new(Configured {
                 rules,
                 metrics,
-                reloads,
+                reloads: automatic_reload,
                 reload: OnceLock::new(),
-                root,
+                root: key_prefix,
             })),
         }
     }
@@ -158,6 +172,7 @@ impl Encryption {
     }
 
     /// Encrypts a value for storage under `key`.
+    #[deprecated(note = "seal=>encrypt")]
     pub fn seal(
         &self,
         resource: &Resource,
@@ -165,7 +180,7 @@ impl Encryption {
         value: Bytes,
     ) -> Result<Bytes, TransformError> {
         self.with(resource, key, |chain| match chain {
-            Some((chain, place)) => chain.seal(&value, place),
+            Some((chain, context)) => chain.seal(&value, context),
             None => Ok(value),
         })
     }
@@ -175,19 +190,21 @@ impl Encryption {
     pub fn health(&self) -> Option<anyhow::Result<()>> {
         let configured = self.configured.as_ref()?;
         let rules = Arc::clone(&configured.rules.borrow());
-        let problems = rules
+        let health_errors = rules
             .services
             .iter()
             .enumerate()
-            .filter_map(|(index, service)| Some((index, service.problem()?)));
-        let errors = problems.map(|(index, problem)| anyhow!("kms-provider-{index}: {problem}"));
+            .filter_map(|(index, service)| Some((index, service.health_error()?)));
+        let errors = health_errors
+            .map(|(index, health_error)| anyhow!("kms-provider-{index}: {health_error}"));
 
         // A reload may add KMS providers, so with automatic reload the check exists from startup.
         (configured.reloads || !rules.services.is_empty()).then(|| error::aggregate(errors))
     }
 
-    /// Decrypts and caches a value's KMS seed, if it has one. Call this before [`Encryption::open`]
-    /// for each value.
+    /// Decrypts and caches a value's KMS seed, if it has one. Call this before
+    /// [`Encryption::decrypt`] for each value.
+    #[deprecated(note = "unlock=>load_seed")]
     pub async fn unlock(&self, stored: &Bytes) {
         let Some(configured) =
             self.configured.as_ref().filter(|_| stored.starts_with(kms::PREFIX.as_bytes()))
@@ -202,35 +219,39 @@ impl Encryption {
 
     /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the
     /// native one.
+    #[deprecated(note = "open=>decrypt")]
     pub fn open(
         &self,
         resource: &Resource,
         key: &str,
         stored: &Bytes,
     ) -> Result<Opened, TransformError> {
-        let opened = self.with(resource, key, |chain| match chain {
-            Some((chain, place)) => chain.open(stored, place),
-            None => chain::open_plain(stored),
+        let decrypted = self.with(resource, key, |chain| match chain {
+            Some((chain, context)) => chain.open(stored, context),
+            None => chain::read_plaintext(stored),
         })?;
-        Ok(Opened { value: resource.to_native_form(opened.value), stale: opened.stale })
+        Ok(Opened { value: resource.to_native_form(decrypted.value), stale: decrypted.stale })
     }
 
+    #[deprecated(note = "with=>with_chain")]
     fn with<T>(
         &self,
         resource: &Resource,
         key: &str,
-        act: impl FnOnce(Option<(&chain::Chain, TransformContext<'_>)>) -> T,
+        operation: impl FnOnce(Option<(&chain::Chain, TransformContext<'_>)>) -> T,
     ) -> T {
-        let Some(configured) = &self.configured else { return act(None) };
+        let Some(configured) = &self.configured else { return operation(None) };
         let stored_as = &resource.stored_as;
         let rules = Arc::clone(&configured.rules.borrow());
-        let Some(chain) = rules.of(stored_as.group, stored_as.plural) else { return act(None) };
+        let Some(chain) = rules.of(stored_as.group, stored_as.plural) else {
+            return operation(None);
+        };
         let name = resources::GroupResource {
             group: stored_as.group.to_owned(),
             resource: stored_as.plural.to_owned(),
         };
         let key = &configured.root.store_key(key);
-        act(Some((
+        operation(Some((
             chain,
             TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics },
         )))
@@ -246,13 +267,14 @@ struct Activator {
 
 impl Activator {
     /// Runs the initial health check of every KMS provider in `rules`.
-    async fn prime(&self, rules: &Rules) -> anyhow::Result<()> {
+    async fn check_providers(&self, rules: &Rules) -> anyhow::Result<()> {
         let checks = rules.services.iter().map(|service| service.check(&self.metrics.kms));
-        let checked = futures::future::join_all(checks).await;
-        error::aggregate(checked.into_iter().filter_map(Result::err))
+        let results = futures::future::join_all(checks).await;
+        error::aggregate(results.into_iter().filter_map(Result::err))
     }
 
     /// Activates `rules` and starts polling their KMS providers.
+    #[deprecated(note = "put=>activate")]
     fn put(&self, rules: Rules) {
         for service in &rules.services {
             let changes = self.rules.clone();

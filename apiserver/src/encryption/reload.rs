@@ -10,21 +10,21 @@ use tokio_util::sync::CancellationToken;
 use super::{Activator, config::Rules, metrics};
 
 /// Poll interval of the file.
-const PERIOD: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Poll interval after a failed reload.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The configuration file and the hash of its active contents.
-pub struct Reload {
+pub struct Reloader {
     path: PathBuf,
     hash: String,
-    force: Activator,
+    activator: Activator,
 }
 
-impl Reload {
+impl Reloader {
     /// `hash` identifies the contents that are already loaded.
-    pub fn new(path: PathBuf, hash: String, force: Activator) -> Self {
-        Self { path, hash, force }
+    pub fn new(path: PathBuf, hash: String, activator: Activator) -> Self {
+        Self { path, hash, activator }
     }
 
     /// Reads the file and activates it if it has changed.
@@ -40,20 +40,22 @@ impl Reload {
         });
         let parsed = match parsed {
             // Keep the previous configuration if a KMS provider in the new one is unhealthy.
-            Ok(Some((hash, rules))) => self.force.prime(&rules).await.map(|()| Some((hash, rules))),
+            Ok(Some((hash, rules))) => {
+                self.activator.check_providers(&rules).await.map(|()| Some((hash, rules)))
+            }
             parsed => parsed,
         };
         match parsed {
             Ok(None) => Ok(()),
             Ok(Some((hash, rules))) => {
-                self.force.put(rules);
-                self.force.metrics.reloads.in_force(&hash);
-                self.force.metrics.reloads.reloaded(true, now);
+                self.activator.put(rules);
+                self.activator.metrics.reloads.in_force(&hash);
+                self.activator.metrics.reloads.reloaded(true, now);
                 self.hash = hash;
                 Ok(())
             }
             Err(error) => {
-                self.force.metrics.reloads.reloaded(false, now);
+                self.activator.metrics.reloads.reloaded(false, now);
                 Err(error)
             }
         }
@@ -61,23 +63,23 @@ impl Reload {
 }
 
 /// Polls the file until shutdown.
-pub async fn run(reload: Arc<Mutex<Reload>>, shutdown: CancellationToken) {
-    let mut wait = PERIOD;
+pub async fn run(reload: Arc<Mutex<Reloader>>, shutdown: CancellationToken) {
+    let mut delay = POLL_INTERVAL;
     loop {
         tokio::select! {
             () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep(delay) => {}
         }
         let mut reload = reload.lock().await;
-        wait = match reload.reload_if_changed(Timestamp::now()).await {
-            Ok(()) => PERIOD,
+        delay = match reload.reload_if_changed(Timestamp::now()).await {
+            Ok(()) => POLL_INTERVAL,
             Err(error) => {
                 let path = reload.path.display();
                 tracing::error!(
                     %path, error = format!("{error:#}"),
                     "cannot reload the encryption configuration; keeping the previous one",
                 );
-                RETRY
+                RETRY_INTERVAL
             }
         };
     }

@@ -22,13 +22,13 @@ impl GroupResource {
     }
 
     /// Every resource of a group.
-    pub fn all_of(group: &str) -> Self {
+    pub fn all_in_group(group: &str) -> Self {
         Self { group: group.to_owned(), resource: "*".to_owned() }
     }
 
     /// Every resource.
     pub fn all() -> Self {
-        Self::all_of("*")
+        Self::all_in_group("*")
     }
 }
 
@@ -46,40 +46,41 @@ impl fmt::Display for GroupResource {
 pub fn check_overlaps(path: &str, names: &[String]) -> Vec<FieldError> {
     let resources: Vec<GroupResource> =
         names.iter().map(|name| GroupResource::parse(name)).collect();
-    let mut twice = false;
-    let mut covered = false;
-    for (index, one) in resources.iter().enumerate() {
+    let mut has_duplicate = false;
+    let mut has_overlap = false;
+    for (index, entry) in resources.iter().enumerate() {
         for (_, other) in resources.iter().enumerate().filter(|(position, _)| *position != index) {
-            if one == other {
-                twice = true;
-            } else if *one == GroupResource::all()
-                || one.group == other.group && one.resource == "*"
+            if entry == other {
+                has_duplicate = true;
+            } else if *entry == GroupResource::all()
+                || entry.group == other.group && entry.resource == "*"
             {
-                covered = true;
+                has_overlap = true;
             }
         }
     }
-    let refuse = |detail: &str| FieldError::invalid(path, &json!(names), detail);
-    let twice = twice.then(|| refuse("the same resource cannot be specified multiple times"));
-    let covered = covered.then(|| {
-        refuse(
+    let invalid = |detail: &str| FieldError::invalid(path, &json!(names), detail);
+    let has_duplicate =
+        has_duplicate.then(|| invalid("the same resource cannot be specified multiple times"));
+    let has_overlap = has_overlap.then(|| {
+        invalid(
             "using overlapping resources such as 'secrets' and '*.' in the same resource list is \
              not allowed as they will be masked",
         )
     });
-    twice.into_iter().chain(covered).collect()
+    has_duplicate.into_iter().chain(has_overlap).collect()
 }
 
 /// Rejects resource names that are malformed or cannot be encrypted.
 pub fn check_names(path: &str, names: &[String]) -> Vec<FieldError> {
     let check = |(index, name): (usize, &String)| {
-        let detail = problem(name)?;
+        let detail = name_error(name)?;
         Some(FieldError::invalid(format!("{path}[{index}]"), &json!(name), detail))
     };
     names.iter().enumerate().filter_map(check).collect()
 }
 
-fn problem(name: &str) -> Option<&'static str> {
+fn name_error(name: &str) -> Option<&'static str> {
     if name.to_lowercase() != name {
         return Some("resource name should not contain capital letters");
     }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Reload};
+use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Reloader};
 use crate::{
     service::{Handle, Options},
     storage::root::Root,
@@ -69,11 +69,11 @@ async fn stored(handle: &Handle, key: &str) -> Bytes {
     handle.server().options.kv.range(request).await.unwrap().kvs[0].value.clone()
 }
 
-async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> BufferedResponse {
-    let media =
+async fn send_json(handle: &Handle, method: Method, path: &str, body: &Value) -> BufferedResponse {
+    let media_type =
         if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
     let body = if body.is_null() { String::new() } else { body.to_string() };
-    testing::send(handle, method, path, &[("content-type", media)], body).await
+    testing::send(handle, method, path, &[("content-type", media_type)], body).await
 }
 
 async fn create(handle: &Handle, name: &str) -> Value {
@@ -83,13 +83,13 @@ async fn create(handle: &Handle, name: &str) -> Value {
         "metadata": {"name": name},
         "stringData": {"a": "hidden"},
     });
-    let answer = ask(handle, Method::POST, SECRETS, &secret).await;
-    assert_eq!(answer.code, StatusCode::CREATED);
-    answer.json()
+    let response = send_json(handle, Method::POST, SECRETS, &secret).await;
+    assert_eq!(response.code, StatusCode::CREATED);
+    response.json()
 }
 
 async fn read(handle: &Handle, name: &str) -> BufferedResponse {
-    ask(handle, Method::GET, &format!("{SECRETS}/{name}"), &Value::Null).await
+    send_json(handle, Method::GET, &format!("{SECRETS}/{name}"), &Value::Null).await
 }
 
 fn contains(bytes: &[u8], text: &str) -> bool {
@@ -100,12 +100,12 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 fn ciphertext_is_bound_to_full_store_key_including_prefix() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
     let rules = watch::channel(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])])).1;
-    let [usual, other] = [Root::default(), Root::new("/b")]
+    let [default, other] = [Root::default(), Root::new("/b")]
         .map(|root| Encryption::of(rules.clone(), Metrics::new("a"), false, root));
-    let sealed = other.seal(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
-    assert!(other.open(secrets, "/registry/secrets/a/s", &sealed).is_ok());
-    assert!(usual.open(secrets, "/b/secrets/a/s", &sealed).is_ok());
-    assert!(usual.open(secrets, "/registry/secrets/a/s", &sealed).is_err());
+    let encrypted = other.seal(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
+    assert!(other.open(secrets, "/registry/secrets/a/s", &encrypted).is_ok());
+    assert!(default.open(secrets, "/b/secrets/a/s", &encrypted).is_ok());
+    assert!(default.open(secrets, "/registry/secrets/a/s", &encrypted).is_err());
 }
 
 #[tokio::test]
@@ -124,13 +124,14 @@ async fn secret_is_stored_encrypted_and_served_decrypted() {
         assert!(!contains(&bytes, "Secret") && !contains(&bytes, "aGlkZGVu"), "{provider}");
         assert_eq!(read(&handle, "s").await.json(), created);
         // Resources without a rule are stored in plaintext.
-        let map = json!({
+        let config_map = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": "m"},
             "data": {"a": "seen"},
         });
-        ask(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
+        send_json(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &config_map)
+            .await;
         assert!(contains(&stored(&handle, "/registry/configmaps/default/m").await, "seen"));
     }
 }
@@ -145,9 +146,9 @@ async fn no_op_update_reencrypts_stale_value() {
     let unchanged = async |handle: &Handle| {
         let path = format!("{SECRETS}/s");
         let object = read(handle, "s").await.json();
-        let answer = ask(handle, Method::PUT, &path, &object).await;
-        assert_eq!(answer.code, StatusCode::OK);
-        answer.json()["metadata"]["resourceVersion"].clone()
+        let response = send_json(handle, Method::PUT, &path, &object).await;
+        assert_eq!(response.code, StatusCode::OK);
+        response.json()["metadata"]["resourceVersion"].clone()
     };
     // A value written by the first provider is not rewritten.
     assert_eq!(unchanged(&handle).await, first["metadata"]["resourceVersion"]);
@@ -184,11 +185,11 @@ async fn undecryptable_object_returns_500_until_key_is_restored() {
     let (handle, sender) = server(one()).await;
     create(&handle, "s").await;
     create(&handle, "t").await;
-    let sealed = stored(&handle, KEY).await;
+    let encrypted = stored(&handle, KEY).await;
     // Copy the ciphertext to another key directly in the store, so that it fails authentication.
     let moved = pb::PutRequest {
         key: Bytes::from_static(b"/registry/secrets/default/u"),
-        value: sealed,
+        value: encrypted,
         ..Default::default()
     };
     handle.server().options.kv.put(moved).await.unwrap();
@@ -196,43 +197,44 @@ async fn undecryptable_object_returns_500_until_key_is_restored() {
     let message = failed.json()["message"].as_str().unwrap().to_owned();
     assert_eq!(failed.code, StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(message, "Internal error occurred: cipher: message authentication failed");
-    let list = ask(&handle, Method::GET, SECRETS, &Value::Null).await;
+    let list = send_json(&handle, Method::GET, SECRETS, &Value::Null).await;
     assert_eq!(
         list.json()["message"],
         "Internal error occurred: unable to transform key \"/registry/secrets/default/u\": \
          cipher: message authentication failed"
     );
-    let watch = ask(&handle, Method::GET, &format!("{SECRETS}?watch=true"), &Value::Null).await;
+    let watch =
+        send_json(&handle, Method::GET, &format!("{SECRETS}?watch=true"), &Value::Null).await;
     assert_eq!(watch.code, StatusCode::INTERNAL_SERVER_ERROR);
     for (method, body) in
         [(Method::DELETE, Value::Null), (Method::PATCH, json!({"data": {"a": null}}))]
     {
-        let answer = ask(&handle, method, &format!("{SECRETS}/u"), &body).await;
-        assert_eq!(answer.code, StatusCode::INTERNAL_SERVER_ERROR);
+        let response = send_json(&handle, method, &format!("{SECRETS}/u"), &body).await;
+        assert_eq!(response.code, StatusCode::INTERNAL_SERVER_ERROR);
     }
     // Other objects, and lists of other namespaces, are unaffected.
     assert_eq!(read(&handle, "t").await.code, StatusCode::OK);
     assert_eq!(
-        ask(&handle, Method::GET, "/api/v1/namespaces/kube-system/secrets", &Value::Null)
+        send_json(&handle, Method::GET, "/api/v1/namespaces/kube-system/secrets", &Value::Null)
             .await
             .code,
         StatusCode::OK
     );
-    let gone = pb::DeleteRangeRequest {
+    let delete = pb::DeleteRangeRequest {
         key: Bytes::from_static(b"/registry/secrets/default/u"),
         ..Default::default()
     };
-    handle.server().options.kv.delete_range(gone).await.unwrap();
-    assert_eq!(ask(&handle, Method::GET, SECRETS, &Value::Null).await.code, StatusCode::OK);
+    handle.server().options.kv.delete_range(delete).await.unwrap();
+    assert_eq!(send_json(&handle, Method::GET, SECRETS, &Value::Null).await.code, StatusCode::OK);
     // Removing a key makes its values unreadable; restoring it makes them readable again.
     sender.send_replace(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("two", 2)])])]));
-    let sealed = stored(&handle, "/registry/secrets/default/t").await;
-    let again = pb::PutRequest {
+    let encrypted = stored(&handle, "/registry/secrets/default/t").await;
+    let rewrite = pb::PutRequest {
         key: Bytes::from_static(b"/registry/secrets/default/t"),
-        value: sealed,
+        value: encrypted,
         ..Default::default()
     };
-    handle.server().options.kv.put(again).await.unwrap();
+    handle.server().options.kv.put(rewrite).await.unwrap();
     let message = read(&handle, "t").await.json()["message"].as_str().unwrap().to_owned();
     assert_eq!(
         message,
@@ -241,7 +243,7 @@ async fn undecryptable_object_returns_500_until_key_is_restored() {
     sender.send_replace(one());
     eventually(async || (read(&handle, "t").await.code == StatusCode::OK).then_some(())).await;
     assert_eq!(
-        ask(&handle, Method::GET, SECRETS, &Value::Null).await.json()["items"]
+        send_json(&handle, Method::GET, SECRETS, &Value::Null).await.json()["items"]
             .as_array()
             .unwrap()
             .len(),
@@ -273,8 +275,8 @@ async fn wildcard_rules_cover_unlisted_resources() {
     let (handle, _sender) = server(all).await;
     create(&handle, "s").await;
     assert!(stored(&handle, KEY).await.starts_with(b"k8s:enc:secretbox:v1:all:"));
-    let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}});
-    ask(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &map).await;
+    let config_map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "m"}});
+    send_json(&handle, Method::POST, "/api/v1/namespaces/default/configmaps", &config_map).await;
     assert!(stored(&handle, "/registry/configmaps/default/m").await.starts_with(b"{"));
     let revision = json!({
         "apiVersion": "apps/v1",
@@ -283,8 +285,13 @@ async fn wildcard_rules_cover_unlisted_resources() {
         "data": {},
         "revision": 1,
     });
-    ask(&handle, Method::POST, "/apis/apps/v1/namespaces/default/controllerrevisions", &revision)
-        .await;
+    send_json(
+        &handle,
+        Method::POST,
+        "/apis/apps/v1/namespaces/default/controllerrevisions",
+        &revision,
+    )
+    .await;
     assert!(
         stored(&handle, "/registry/controllerrevisions/default/r")
             .await
@@ -293,13 +300,13 @@ async fn wildcard_rules_cover_unlisted_resources() {
     // An IPAddress is encrypted too, although it is written in the Service's transaction.
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"},
         "spec": {"clusterIP": "10.96.0.77", "ports": [{"port": 80}]}});
-    ask(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
+    send_json(&handle, Method::POST, "/api/v1/namespaces/default/services", &service).await;
     assert!(
         stored(&handle, "/registry/ipaddresses/10.96.0.77")
             .await
             .starts_with(b"k8s:enc:secretbox:v1:all:")
     );
-    let address = ask(
+    let address = send_json(
         &handle,
         Method::GET,
         "/apis/networking.k8s.io/v1/ipaddresses/10.96.0.77",
@@ -321,17 +328,17 @@ async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let mut registry = Registry::default();
     metrics.register(&mut registry);
     let hash = metrics::hash(&std::fs::read(&path).unwrap());
-    let force = Activator { rules: sender, metrics, shutdown: CancellationToken::new() };
-    let mut reload = Reload::new(path.clone(), hash, force);
-    let knows = |plural: &str| receiver.borrow().of("", plural).is_some();
+    let activator = Activator { rules: sender, metrics, shutdown: CancellationToken::new() };
+    let mut reload = Reloader::new(path.clone(), hash, activator);
+    let has_rule = |plural: &str| receiver.borrow().of("", plural).is_some();
     reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.unwrap();
     assert!(!receiver.has_changed().unwrap(), "an unchanged file is not reloaded");
     write(&[one(), rule(&["configmaps"], &[json!({"identity": {}})])]);
     reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.unwrap();
-    assert!(knows("secrets") && knows("configmaps"));
+    assert!(has_rule("secrets") && has_rule("configmaps"));
     std::fs::write(&path, "kind: Other").unwrap();
     assert!(reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.is_err());
-    assert!(knows("secrets") && knows("configmaps"));
+    assert!(has_rule("secrets") && has_rule("configmaps"));
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
     for status in ["success", "failure"] {
@@ -473,13 +480,13 @@ fn validation_errors_match_kubernetes_and_redact_secrets() {
 #[test]
 fn trailing_newline_in_key_is_ignored() {
     let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
-    let [bare, with_end] = ["", "\r\n"].map(|end| {
+    let [bare, with_newline] = ["", "\r\n"].map(|end| {
         let provider = json!({
             "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] },
         });
         let rules = watch::channel(rules(&[rule(&["secrets"], &[provider])])).1;
         Encryption::of(rules, Metrics::new("a"), false, Root::default())
     });
-    let sealed = bare.seal(secrets, KEY, "{}".into()).unwrap();
-    assert!(with_end.open(secrets, KEY, &sealed).is_ok());
+    let encrypted = bare.seal(secrets, KEY, "{}".into()).unwrap();
+    assert!(with_newline.open(secrets, KEY, &encrypted).is_ok());
 }

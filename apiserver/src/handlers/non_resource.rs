@@ -155,7 +155,7 @@ async fn cached_document(
     build: impl FnOnce(&Served) -> Value + Send + 'static,
 ) -> Result<Response<Body>, Status> {
     let line = |served: &Served| format!("{}\n", build(served)).into_bytes();
-    Ok(server.documents.get(name, served, line).await?.answer(call, media))
+    Ok(server.documents.get(name, served, line).await?.to_response(call, media))
 }
 
 /// Responds with pretty-printed JSON, for documents that are mostly read by people.

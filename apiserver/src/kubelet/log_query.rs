@@ -5,14 +5,14 @@ use kontiki_api::{decode::read_time, field::FieldError, status::Status};
 
 use crate::{handlers::read::parse_integer, request::RequestInfo};
 
-const NEGATIVE: &str = "must be greater than or equal to 0";
-const TOO_SMALL: &str = "must be greater than 0";
+const MUST_BE_NON_NEGATIVE: &str = "must be greater than or equal to 0";
+const MUST_BE_POSITIVE: &str = "must be greater than 0";
 
 /// Validates the log options and returns the query parameters for the kubelet.
 ///
 /// # Errors
 /// 400 for a malformed number or time, 422 for out-of-range or conflicting values.
-pub(super) fn read(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, Status> {
+pub(super) fn parse_options(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, Status> {
     let number = |name: &'static str| -> Result<_, Status> {
         let number = info.query.get(name).map(|text| parse_integer(text)).transpose()?;
         Ok(number.map(|number| (name, number)))
@@ -27,11 +27,13 @@ pub(super) fn read(info: &RequestInfo) -> Result<Vec<(&'static str, String)>, St
     let limit = number("limitBytes")?;
 
     let mut errors = Vec::new();
-    let since_alone = since_seconds.filter(|_| since_time.is_none());
-    for (given, least, detail) in
-        [(tail, 0, NEGATIVE), (limit, 1, TOO_SMALL), (since_alone, 1, TOO_SMALL)]
-    {
-        if let Some((name, number)) = given.filter(|(_, number)| *number < least) {
+    let since_seconds_only = since_seconds.filter(|_| since_time.is_none());
+    for (option, min, detail) in [
+        (tail, 0, MUST_BE_NON_NEGATIVE),
+        (limit, 1, MUST_BE_POSITIVE),
+        (since_seconds_only, 1, MUST_BE_POSITIVE),
+    ] {
+        if let Some((name, number)) = option.filter(|(_, number)| *number < min) {
             errors.push(FieldError::invalid(name, &number.into(), detail));
         }
     }
@@ -63,8 +65,8 @@ mod tests {
 
     use super::*;
 
-    fn read(query: &str) -> Result<Vec<(&'static str, String)>, Status> {
-        super::read(&RequestInfo::parse(
+    fn parse_options(query: &str) -> Result<Vec<(&'static str, String)>, Status> {
+        super::parse_options(&RequestInfo::parse(
             &Method::GET,
             &format!("/api/v1/namespaces/a/pods/b/log?{query}").parse().unwrap(),
         ))
@@ -72,7 +74,7 @@ mod tests {
 
     #[test]
     fn log_options_are_normalized_for_the_kubelet() {
-        let parsed = read(
+        let parsed = parse_options(
             "follow&previous=0&timestamps=yes&tailLines=0&sinceTime=2026-01-02T03:04:05%2B01:00&\
              pretty=1",
         )
@@ -115,8 +117,8 @@ mod tests {
                  than 0",
             ),
         ] {
-            let refused = read(query).unwrap_err();
-            assert_eq!((refused.code, refused.message.as_str()), (code, message), "{query}");
+            let error = parse_options(query).unwrap_err();
+            assert_eq!((error.code, error.message.as_str()), (code, message), "{query}");
         }
     }
 }

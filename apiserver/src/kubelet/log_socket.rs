@@ -37,8 +37,8 @@ fn protocol(headers: &HeaderMap) -> Result<&'static str, Status> {
     if offered.is_empty() {
         return Ok("");
     }
-    let known = [BINARY, BASE64].into_iter().find(|known| offered.contains(known));
-    known.ok_or_else(|| {
+    let supported = [BINARY, BASE64].into_iter().find(|supported| offered.contains(supported));
+    supported.ok_or_else(|| {
         Status::bad_request(format!("unable to upgrade: no common protocol of {offered:?}"))
     })
 }
@@ -48,7 +48,7 @@ fn message(protocol: &str, chunk: Bytes) -> Message {
 }
 
 /// Upgrades the connection and streams each log chunk as a message.
-pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
+pub fn serve(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     let protocol = protocol(&call.headers)?;
     let key = call.headers.get(header::SEC_WEBSOCKET_KEY).and_then(|key| key.to_str().ok());
     let upgrade = call.upgrade.lock().take();
@@ -85,8 +85,8 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
             () = async { while let Some(Ok(_)) = source.next().await {} } => {}
         }
     });
-    let mut answer = Response::new(crate::response::full(Bytes::new()));
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let mut response = Response::new(crate::response::full(Bytes::new()));
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let mut values = vec![
         (header::CONNECTION, "Upgrade".to_owned()),
         (header::UPGRADE, "websocket".to_owned()),
@@ -97,10 +97,10 @@ pub fn answer(call: &Call, log: Incoming) -> Result<Response<Body>, Status> {
     }
     for (name, value) in values {
         if let Ok(value) = value.parse() {
-            answer.headers_mut().insert(name, value);
+            response.headers_mut().insert(name, value);
         }
     }
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]

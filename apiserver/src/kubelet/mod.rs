@@ -38,15 +38,15 @@ use crate::{
 };
 
 /// Timeout for the TCP connection and TLS handshake with a kubelet.
-const CONNECT_DEADLINE: std::time::Duration = std::time::Duration::from_secs(5);
+const CONNECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Default kubelet port, used if the Node's status has none.
-const PORT: u16 = 10250;
+const DEFAULT_PORT: u16 = 10250;
 /// Default preference order of node address types. IPs come first because names may not resolve
 /// from the API server.
 pub const ADDRESS_TYPES: [&str; 5] =
     ["InternalIP", "ExternalIP", "InternalDNS", "ExternalDNS", "Hostname"];
 /// Maximum size of a kubelet's error response body.
-const REFUSAL_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Connects to kubelets.
 pub struct KubeletClient {
@@ -103,14 +103,14 @@ impl KubeletClient {
         TlsConnector::clone(&self.connector.now())
     }
 
-    /// Sends a GET to a kubelet and reads the whole response body within `deadline`.
+    /// Sends a GET to a kubelet and reads the whole response body within `timeout`.
     pub async fn get(
         &self,
         address: &str,
         port: u16,
         path: &str,
         bytes_max: usize,
-        deadline: std::time::Duration,
+        timeout: std::time::Duration,
     ) -> anyhow::Result<Bytes> {
         let request = Request::builder()
             .uri(path)
@@ -129,7 +129,7 @@ impl KubeletClient {
                 Err(anyhow!("{code}: {}", String::from_utf8_lossy(&body)))
             }
         };
-        tokio::time::timeout(deadline, exchange)
+        tokio::time::timeout(timeout, exchange)
             .await
             .unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
     }
@@ -140,10 +140,11 @@ impl KubeletClient {
         port: u16,
         request: Request<Full<Bytes>>,
     ) -> anyhow::Result<Response<Incoming>> {
-        let dial = |why: &str| anyhow!("dial tcp {address}:{port}: {why}");
+        let dial_error = |cause: &str| anyhow!("dial tcp {address}:{port}: {cause}");
         let connect = async {
-            let refused = |error| dial(&format!("connect: {}", outbound::reason(&error)));
-            let stream = TcpStream::connect((address, port)).await.map_err(refused)?;
+            let rejected =
+                |error| dial_error(&format!("connect: {}", outbound::socket_error_text(&error)));
+            let stream = TcpStream::connect((address, port)).await.map_err(rejected)?;
             set_socket_options(&stream);
             let name = ServerName::try_from(address.to_owned()).map_err(anyhow::Error::msg)?;
             self.connector()
@@ -151,8 +152,8 @@ impl KubeletClient {
                 .await
                 .map_err(|error| tls::handshake_error(&error))
         };
-        let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
-        let stream = connected.unwrap_or_else(|_| Err(dial("i/o timeout")))?;
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
+        let stream = connected.unwrap_or_else(|_| Err(dial_error("i/o timeout")))?;
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(anyhow::Error::msg)?;
         tokio::spawn(connection.with_upgrades());
@@ -179,11 +180,13 @@ async fn fetch(
 }
 
 /// Fetches the pod named in the request.
+#[deprecated(note = "pod=>get_pod")]
 async fn pod(server: &ApiServer, call: &Call) -> Result<Value, Status> {
     fetch(server, &PODS, &call.info.namespace, &call.info.name).await
 }
 
 /// Resolves the kubelet address of a pod's node.
+#[deprecated(note = "target=>resolve_target")]
 async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     let node = text(pod, "/spec/nodeName");
     if node.is_empty() {
@@ -196,19 +199,20 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     if meta::is_deleting(&node) {
         return Err(Status::bad_request(format!("node {} is being deleted", meta::name(&node))));
     }
-    let without = || {
-        let known = node.at("/status/addresses").and_then(Value::as_array).into_iter().flatten();
-        let known: Vec<String> = known
-            .map(|one| format!("{{{} {}}}", text(one, "/type"), text(one, "/address")))
+    let no_address = || {
+        let addresses =
+            node.at("/status/addresses").and_then(Value::as_array).into_iter().flatten();
+        let addresses: Vec<String> = addresses
+            .map(|entry| format!("{{{} {}}}", text(entry, "/type"), text(entry, "/address")))
             .collect();
         Status::failure(
             500,
             "",
-            format!("no preferred addresses found; known addresses: [{}]", known.join(" ")),
+            format!("no preferred addresses found; known addresses: [{}]", addresses.join(" ")),
         )
     };
     let (address, port) =
-        address_of(&node, &server.options.settings.kubelet_addresses).ok_or_else(without)?;
+        address_of(&node, &server.options.settings.kubelet_addresses).ok_or_else(no_address)?;
     Ok(Target {
         namespace: meta::namespace(pod).to_owned(),
         pod: meta::name(pod).to_owned(),
@@ -226,21 +230,24 @@ pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
         return None;
     }
     let addresses = node.at("/status/addresses")?.as_array()?;
-    let address = types
-        .iter()
-        .find_map(|wanted| addresses.iter().find(|address| text(address, "/type") == wanted))?;
+    let address = types.iter().find_map(|address_type| {
+        addresses.iter().find(|address| text(address, "/type") == address_type)
+    })?;
     let port = node.at("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    let port =
-        port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port != 0).unwrap_or(PORT);
+    let port = port
+        .and_then(|port| u16::try_from(port).ok())
+        .filter(|port| *port != 0)
+        .unwrap_or(DEFAULT_PORT);
     Some((text(address, "/address").to_owned(), port))
 }
 
 /// Validates the requested container name, or defaults to the pod's only container.
+#[deprecated(note = "container=>select_container")]
 fn container(pod: &Value, requested: &str) -> Result<String, Status> {
     let lists = ["initContainers", "containers", "ephemeralContainers"]
         .map(|list| pod["spec"][list].as_array());
     let names: Vec<&str> =
-        lists.into_iter().flatten().flatten().filter_map(|one| one["name"].as_str()).collect();
+        lists.into_iter().flatten().flatten().filter_map(|entry| entry["name"].as_str()).collect();
     let name = meta::name(pod);
     match pod["spec"]["containers"].as_array().map(Vec::as_slice) {
         _ if names.contains(&requested) => Ok(requested.to_owned()),
@@ -263,6 +270,7 @@ fn client(server: &ApiServer) -> Result<&KubeletClient, Status> {
         .ok_or_else(|| Status::service_unavailable("this server has no kubelet client configured"))
 }
 
+#[deprecated(note = "request=>build_request")]
 fn request(
     method: Method,
     path: &str,
@@ -283,13 +291,13 @@ fn request(
     Ok(request)
 }
 
-/// Reads a kubelet's error body; empty if it is unreadable or exceeds [`REFUSAL_BYTES_MAX`].
+/// Reads a kubelet's error body; empty if it is unreadable or exceeds [`ERROR_BODY_BYTES_MAX`].
 async fn read_error_body<B>(body: B) -> Bytes
 where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let body = http_body_util::Limited::new(body, REFUSAL_BYTES_MAX).collect().await;
+    let body = http_body_util::Limited::new(body, ERROR_BODY_BYTES_MAX).collect().await;
     body.map(http_body_util::Collected::to_bytes).unwrap_or_default()
 }
 
@@ -299,8 +307,8 @@ fn unreachable_status(context: &str, error: &anyhow::Error) -> Status {
 }
 
 /// Converts a kubelet's error response for a log request to a Status.
-fn no_log(code: StatusCode, message: &str, pod: &str) -> Status {
-    let (reason, words) = match code.as_u16() {
+fn log_error_status(code: StatusCode, message: &str, pod: &str) -> Status {
+    let (reason, text) = match code.as_u16() {
         400 => return Status::bad_request(message),
         500 => return Status::internal_error(message),
         401 => (
@@ -328,76 +336,79 @@ fn no_log(code: StatusCode, message: &str, pod: &str) -> Status {
         ),
     };
     // The space after `(` matches Kubernetes, whose message has an empty verb there.
-    Status::failure(code.as_u16(), reason, format!("{words} ( pods/log {pod})"))
+    Status::failure(code.as_u16(), reason, format!("{text} ( pods/log {pod})"))
 }
 
 /// Relays a kubelet's rejection of an upgrade unchanged, because clients use the raw body as the
 /// error message.
-async fn relay_rejection<B>(response: Response<B>) -> Result<Response<Body>, Status>
+async fn relay_rejection<B>(kubelet_response: Response<B>) -> Result<Response<Body>, Status>
 where
     B: hyper::body::Body<Data = Bytes>,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
-    let (head, body) = response.into_parts();
+    let (head, body) = kubelet_response.into_parts();
     if head.status.as_u16() < 400 {
         return Err(Status::internal_error(format!(
             "invalid upgrade response: status code {}",
             head.status.as_u16()
         )));
     }
-    let mut answer = Response::new(response::full(read_error_body(body).await));
-    *answer.status_mut() = head.status;
-    if let Some(media) = head.headers.get(header::CONTENT_TYPE) {
-        answer.headers_mut().insert(header::CONTENT_TYPE, media.clone());
+    let mut response = Response::new(response::full(read_error_body(body).await));
+    *response.status_mut() = head.status;
+    if let Some(media_type) = head.headers.get(header::CONTENT_TYPE) {
+        response.headers_mut().insert(header::CONTENT_TYPE, media_type.clone());
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Handles `get` of `pods/log`.
 pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
-    let query = log_query::read(&call.info)?;
+    let query = log_query::parse_options(&call.info)?;
     let pod = pod(server, call).await?;
     let container = container(&pod, call.info.parameter("container"))?;
     if text(&pod, "/spec/nodeName").is_empty() {
         // An unscheduled pod has no logs.
-        let mut answer = Response::new(response::full(Bytes::new()));
-        *answer.status_mut() = StatusCode::NO_CONTENT;
-        return Ok(answer);
+        let mut response = Response::new(response::full(Bytes::new()));
+        *response.status_mut() = StatusCode::NO_CONTENT;
+        return Ok(response);
     }
     let target = target(server, &pod).await?;
     let path = format!("/containerLogs/{}/{}/{container}", target.namespace, target.pod);
     let request = request(Method::GET, &path, &query, HeaderMap::new(), &target.address)?;
     let client = client(server)?;
     let unverified = call.info.flag("insecureSkipTLSVerifyBackend").then(|| client.unverified());
-    let answered =
+    let result =
         unverified.as_ref().unwrap_or(client).send(&target.address, target.port, request).await;
-    let response = answered.map_err(|error| {
+    let kubelet_response = result.map_err(|error| {
         unreachable_status(
             &format!("Get \"https://{}:{}{path}\"", target.address, target.port),
             &error,
         )
     })?;
-    if response.status() != StatusCode::OK {
-        let code = response.status();
-        return Err(no_log(
+    if kubelet_response.status() != StatusCode::OK {
+        let code = kubelet_response.status();
+        return Err(log_error_status(
             code,
-            &String::from_utf8_lossy(&read_error_body(response.into_body()).await),
+            &String::from_utf8_lossy(&read_error_body(kubelet_response.into_body()).await),
             &target.pod,
         ));
     }
     if log_socket::is_websocket_upgrade(&call.headers) {
-        return log_socket::answer(call, response.into_body());
+        return log_socket::serve(call, kubelet_response.into_body());
     }
-    let body = response
+    let body = kubelet_response
         .into_body()
         .map_err(|error| Box::new(error) as Box<dyn std::error::Error + Send + Sync>)
         .boxed_unsync();
-    let mut answer = Response::new(body);
-    answer.headers_mut().insert(header::CONTENT_TYPE, http::HeaderValue::from_static("text/plain"));
-    Ok(answer)
+    let mut response = Response::new(body);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, http::HeaderValue::from_static("text/plain"));
+    Ok(response)
 }
 
 /// Handles `get` and `create` of `pods/exec` and `pods/attach`.
+#[deprecated(note = "session=>exec_or_attach")]
 pub async fn session(
     server: &ApiServer,
     call: &Call,
@@ -412,8 +423,9 @@ pub async fn session(
         .into_iter()
         .filter(|(name, _)| options[name] == true)
         .map(|(_, parameter)| (parameter, "1".to_owned()));
-    let words = options["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let query: Vec<_> = streams.chain(words.map(|word| ("command", word.to_owned()))).collect();
+    let command = options["command"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let query: Vec<_> =
+        streams.chain(command.map(|argument| ("command", argument.to_owned()))).collect();
     let path = format!("/{kind}/{}/{}/{container}", target.namespace, target.pod);
     join(server, call, &target, &path, &query).await
 }
@@ -433,6 +445,7 @@ pub async fn port_forward(
 
 /// Proxies the client's upgraded connection to the kubelet. For a gRPC call, returns the kubelet
 /// connection as a response extension instead.
+#[deprecated(note = "join=>proxy_upgrade")]
 async fn join(
     server: &ApiServer,
     call: &Call,
@@ -447,8 +460,8 @@ async fn join(
     }
     let mut headers = HeaderMap::new();
     for (name, value) in &call.headers {
-        let passed = [header::CONNECTION, header::UPGRADE].contains(name);
-        if passed
+        let is_upgrade_header = [header::CONNECTION, header::UPGRADE].contains(name);
+        if is_upgrade_header
             || name.as_str().starts_with("sec-websocket-")
             || name.as_str().starts_with("x-stream-protocol")
         {
@@ -456,169 +469,35 @@ async fn join(
         }
     }
     let request = request(Method::GET, path, query, headers, &target.address)?;
-    let answered = client.send(&target.address, target.port, request).await;
-    let mut response =
-        answered.map_err(|error| unreachable_status("error dialing backend", &error))?;
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return relay_rejection(response).await;
+    let result = client.send(&target.address, target.port, request).await;
+    let mut kubelet_response =
+        result.map_err(|error| unreachable_status("error dialing backend", &error))?;
+    if kubelet_response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return relay_rejection(kubelet_response).await;
     }
-    let far = hyper::upgrade::on(&mut response);
-    let mut answer = Response::new(crate::response::full(Bytes::new()));
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *answer.headers_mut() = response.headers().clone();
+    let kubelet_upgrade = hyper::upgrade::on(&mut kubelet_response);
+    let mut response = Response::new(crate::response::full(Bytes::new()));
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *response.headers_mut() = kubelet_response.headers().clone();
     let Some(upgrade) = upgrade else {
-        answer.extensions_mut().insert(far);
-        return Ok(answer);
+        response.extensions_mut().insert(kubelet_upgrade);
+        return Ok(response);
     };
     call.spawn_session(async move {
-        match tokio::try_join!(upgrade, far) {
-            Ok((near, far)) => {
+        match tokio::try_join!(upgrade, kubelet_upgrade) {
+            Ok((client_stream, kubelet_stream)) => {
                 // Errors are ignored, because either side may disconnect abruptly.
-                let _ =
-                    tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far))
-                        .await;
+                let _ = tokio::io::copy_bidirectional(
+                    &mut TokioIo::new(client_stream),
+                    &mut TokioIo::new(kubelet_stream),
+                )
+                .await;
             }
             Err(error) => tracing::debug!(%error, "cannot upgrade the streaming connection"),
         }
     });
-    Ok(answer)
+    Ok(response)
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use serde_json::json;
-
-    use super::*;
-    use crate::testing::extension::{Extension, TestCa};
-
-    #[test]
-    fn container_name_is_validated_or_defaulted() {
-        let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}]}});
-        assert_eq!(container(&one, "").unwrap(), "a");
-        assert_eq!(container(&one, "x").unwrap_err().message, "container x is not valid for pod p");
-        let of_three = [("initContainers", "i"), ("containers", "a"), ("ephemeralContainers", "e")];
-        let mut several = json!({"metadata": {"name": "p"}, "spec": {}});
-        of_three.iter().for_each(|(list, name)| several["spec"][list] = json!([{ "name": name }]));
-        assert_eq!(
-            (container(&several, "").unwrap(), container(&several, "e").unwrap()),
-            ("a".to_owned(), "e".to_owned())
-        );
-        several["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
-        // Only kubectl honours this annotation.
-        several["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = json!("b");
-        let refused = container(&several, "").unwrap_err().message;
-        assert_eq!(
-            refused,
-            "a container name must be specified for pod p, choose one of: [i a b e]"
-        );
-    }
-
-    #[test]
-    fn node_address_follows_type_preference() {
-        let address = |kind: &str, address: &str| json!({ "type": kind, "address": address });
-        let known = [
-            address("Hostname", "a"),
-            address("ExternalIP", "192.0.2.7"),
-            address("InternalIP", "10.1.0.5"),
-        ];
-        let found = |known: &[Value], types: &[&str]| {
-            let types: Vec<String> = types.iter().map(|kind| (*kind).to_owned()).collect();
-            address_of(&json!({ "status": { "addresses": known } }), &types)
-                .map(|(address, _)| address)
-        };
-        assert_eq!(found(&known, &ADDRESS_TYPES).as_deref(), Some("10.1.0.5"));
-        assert_eq!(found(&known[..2], &ADDRESS_TYPES).as_deref(), Some("192.0.2.7"));
-        assert_eq!(found(&known, &["InternalDNS", "Hostname", "InternalIP"]).as_deref(), Some("a"));
-        assert_eq!(found(&known, &["ExternalDNS"]), None);
-    }
-
-    #[tokio::test]
-    async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
-        let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
-        let kubelet = Extension::start(&["localhost"], None, log).await;
-        let stranger = TestCa::new();
-        let identity = stranger.sign("kube-apiserver", &[]).resolver().unwrap();
-        let client =
-            KubeletClient::new(Trust::Authorities(stranger.certificate.as_bytes()), Some(identity))
-                .unwrap();
-        let read = async |client: &KubeletClient| {
-            client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await
-        };
-        assert!(read(&client).await.is_err());
-        assert_eq!(read(&client.unverified()).await.unwrap(), "a line");
-    }
-
-    #[tokio::test]
-    async fn connection_refused_error_matches_go_format() {
-        let port = tokio::net::TcpListener::bind("127.0.0.1:0")
-            .await
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
-        let client = KubeletClient::new(Trust::Anyone, None).unwrap();
-        let refused = client
-            .get("127.0.0.1", port, "/", 100, CONNECT_DEADLINE)
-            .await
-            .unwrap_err()
-            .to_string();
-        assert_eq!(refused, format!("dial tcp 127.0.0.1:{port}: connect: connection refused"));
-    }
-
-    #[test]
-    fn kubelet_log_errors_map_to_kubernetes_messages() {
-        let error_of = |code: u16, error_text: &str| {
-            no_log(StatusCode::from_u16(code).unwrap(), error_text, "p").message
-        };
-        assert_eq!(error_of(400, "container \"c\" is waiting"), "container \"c\" is waiting");
-        assert_eq!(error_of(500, "no disk"), "Internal error occurred: no disk");
-        assert_eq!(
-            error_of(404, "pod \"p\" does not exist"),
-            "the server could not find the requested resource ( pods/log p)"
-        );
-        assert_eq!(
-            error_of(401, ""),
-            "the server has asked for the client to provide credentials ( pods/log p)"
-        );
-    }
-
-    #[tokio::test]
-    async fn kubelet_upgrade_rejection_is_relayed() {
-        let refused = |code: u16| {
-            Response::builder()
-                .status(code)
-                .body(Full::new(Bytes::from("container not found (\"c\")")))
-        };
-        let answer = relay_rejection(refused(500).unwrap()).await.unwrap();
-        assert_eq!(answer.status(), StatusCode::INTERNAL_SERVER_ERROR);
-        assert_eq!(
-            answer.into_body().collect().await.unwrap().to_bytes(),
-            "container not found (\"c\")"
-        );
-        let odd = relay_rejection(refused(200).unwrap()).await.unwrap_err();
-        assert_eq!(
-            odd.message,
-            "Internal error occurred: invalid upgrade response: status code 200"
-        );
-    }
-
-    #[tokio::test]
-    async fn client_follows_its_ca_file() {
-        let log = |_| async { Response::new(Full::new(Bytes::from("a line"))) };
-        let kubelet = Extension::start(&["localhost"], None, log).await;
-        let other = TestCa::new().certificate;
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), &other).unwrap();
-        let client = KubeletClient::with_ca_file(file.path().to_owned(), None).unwrap();
-        for (bundle, is_trusted) in
-            [(format!("{other}{}", kubelet.ca.certificate), true), (other, false)]
-        {
-            std::fs::write(file.path(), bundle).unwrap();
-            assert_eq!(
-                client.get("localhost", kubelet.port, "/", 100, CONNECT_DEADLINE).await.is_ok(),
-                is_trusted
-            );
-        }
-    }
-}
+mod tests;

@@ -16,12 +16,12 @@ use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    ANSWER_BYTES_MAX, Answer, ConfigError, Identity, Target, connect, endpoints::Endpoints,
-    transport_error,
+    BufferedResponse, ConfigError, Identity, RESPONSE_BYTES_MAX, Target, connect,
+    endpoints::Endpoints, transport_error,
 };
 
 /// Maximum idle connections per server, as in Kubernetes.
-const IDLE_MAX: usize = 25;
+const IDLE_PER_SERVER_MAX: usize = 25;
 /// Idle timeout. Most servers close idle connections after 90 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum connection age, because the certificate used in the handshake may have become invalid.
@@ -29,35 +29,35 @@ const AGE_MAX: Duration = Duration::from_secs(300);
 
 /// Pool key: the peer and the TLS settings of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Server {
+pub struct PoolKey {
     address: String,
     host: String,
-    authorities: Vec<u8>,
+    ca_bundle: Vec<u8>,
     insecure: bool,
     /// The client certificate presented to the server.
     client_certificate: Vec<u8>,
 }
 
-impl Server {
+impl PoolKey {
     /// The pool key for one of a target's addresses.
     #[must_use]
-    pub fn of(address: &str, target: &Target, identity: Option<&Identity>) -> Self {
+    pub fn new(address: &str, target: &Target, identity: Option<&Identity>) -> Self {
         let host = target.host.clone();
-        let authorities = target.authorities.clone();
-        let shown = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
+        let ca_bundle = target.ca_bundle.clone();
+        let certificate = identity.map(|identity| identity.certificate.clone()).unwrap_or_default();
         Self {
             address: address.to_owned(),
             host,
-            authorities,
+            ca_bundle,
             insecure: target.insecure,
-            client_certificate: shown,
+            client_certificate: certificate,
         }
     }
 
     /// Sets the client certificate to the one that `tls` presents at this time, so that a renewal
     /// ends the reuse of connections.
     #[must_use]
-    pub fn presenting(self, tls: &ClientConfig) -> Self {
+    pub fn with_client_certificate(self, tls: &ClientConfig) -> Self {
         let identity = tls.client_auth_cert_resolver.resolve(&[], &[]);
         let leaf = identity.as_ref().and_then(|identity| identity.cert.first());
         Self { client_certificate: leaf.map(|leaf| leaf.to_vec()).unwrap_or_default(), ..self }
@@ -65,28 +65,28 @@ impl Server {
 
     /// The key for another address of the same target.
     #[must_use]
-    pub fn at(self, address: String) -> Self {
+    pub fn with_address(self, address: String) -> Self {
         Self { address, ..self }
     }
 }
 
 /// An open HTTP/1.1 connection, which serves one request at a time.
-pub struct Open<Body> {
+pub struct Connection<Body> {
     pub sender: SendRequest<Body>,
-    begun: Instant,
+    opened_at: Instant,
     /// When the connection became idle.
-    since: Instant,
+    idle_since: Instant,
 }
 
 /// A connection pool for requests with the body type `Body`.
 pub struct Connections<Body = Full<Bytes>> {
-    waiting: Mutex<HashMap<Server, Vec<Open<Body>>>>,
+    idle: Mutex<HashMap<PoolKey, Vec<Connection<Body>>>>,
     endpoints: Endpoints,
 }
 
 impl<Body> Default for Connections<Body> {
     fn default() -> Self {
-        Self { waiting: Mutex::default(), endpoints: Endpoints::default() }
+        Self { idle: Mutex::default(), endpoints: Endpoints::default() }
     }
 }
 
@@ -105,17 +105,17 @@ where
     Body::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     /// Shuffles the addresses and moves recently unresponsive ones to the end.
-    pub fn in_order(&self, addresses: Vec<String>) -> Vec<String> {
-        self.endpoints.in_order(addresses)
+    pub fn order_addresses(&self, addresses: Vec<String>) -> Vec<String> {
+        self.endpoints.order_addresses(addresses)
     }
 
     /// Takes an idle connection from the pool, discarding expired ones.
-    pub fn take(&self, server: &Server) -> Option<Open<Body>> {
-        let mut waiting = self.waiting.lock();
-        let open = waiting.get_mut(server)?;
+    pub fn take(&self, key: &PoolKey) -> Option<Connection<Body>> {
+        let mut idle = self.idle.lock();
+        let open = idle.get_mut(key)?;
         open.retain(|open| {
-            open.since.elapsed() < IDLE_TIMEOUT
-                && open.begun.elapsed() < AGE_MAX
+            open.idle_since.elapsed() < IDLE_TIMEOUT
+                && open.opened_at.elapsed() < AGE_MAX
                 && !open.sender.is_closed()
         });
         open.pop()
@@ -127,38 +127,39 @@ where
         addresses: &[String],
         target: &Target,
         config: Option<Arc<ClientConfig>>,
-    ) -> anyhow::Result<(String, Open<Body>)> {
-        let try_one = |address: String| {
+    ) -> anyhow::Result<(String, Connection<Body>)> {
+        let attempt = |address: String| {
             let config = config.clone();
             async move { connect(&address, target, config).await }.boxed()
         };
-        let (address, sender) = self.endpoints.connect(addresses, try_one).await?;
-        Ok((address, Open { sender, begun: Instant::now(), since: Instant::now() }))
+        let (address, sender) = self.endpoints.connect(addresses, attempt).await?;
+        Ok((address, Connection { sender, opened_at: Instant::now(), idle_since: Instant::now() }))
     }
 
     /// Marks an address as unresponsive, so that it is tried last, and drops its idle connections.
     pub fn mark_unresponsive(&self, address: &str) {
         self.endpoints.mark_unresponsive(address);
-        self.waiting.lock().retain(|other, _| other.address != address);
+        self.idle.lock().retain(|other, _| other.address != address);
     }
 
     /// Returns a connection to the pool, and evicts servers whose connections have all timed out.
-    fn keep(&self, server: Server, open: Open<Body>) {
-        let mut waiting = self.waiting.lock();
-        waiting
-            .retain(|_, open| open.last().is_some_and(|open| open.since.elapsed() < IDLE_TIMEOUT));
-        let others = waiting.entry(server).or_default();
-        if others.len() < IDLE_MAX {
-            others.push(Open { since: Instant::now(), ..open });
+    fn release(&self, key: PoolKey, open: Connection<Body>) {
+        let mut idle = self.idle.lock();
+        idle.retain(|_, open| {
+            open.last().is_some_and(|open| open.idle_since.elapsed() < IDLE_TIMEOUT)
+        });
+        let pooled = idle.entry(key).or_default();
+        if pooled.len() < IDLE_PER_SERVER_MAX {
+            pooled.push(Connection { idle_since: Instant::now(), ..open });
         }
     }
 
     /// Returns a connection to the pool once its response body has been fully read.
-    pub fn keep_when_read(self: &Arc<Self>, server: Server, mut open: Open<Body>) {
+    pub fn release_when_read(self: &Arc<Self>, key: PoolKey, mut connection: Connection<Body>) {
         let connections = Arc::clone(self);
         tokio::spawn(async move {
-            if open.sender.ready().await.is_ok() {
-                connections.keep(server, open);
+            if connection.sender.ready().await.is_ok() {
+                connections.release(key, connection);
             }
         });
     }
@@ -174,64 +175,66 @@ enum Failure {
 impl Connections {
     /// Sends a request to one of `addresses`, reusing an idle connection if possible. `config`
     /// builds the TLS configuration when a new connection is needed.
-    pub(super) async fn ask(
+    pub(super) async fn send(
         &self,
         addresses: Vec<String>,
         target: &Target,
         identity: Option<&Identity>,
         config: impl FnOnce() -> Result<Option<Arc<ClientConfig>>, ConfigError>,
         request: Request<Full<Bytes>>,
-        until: Instant,
-    ) -> anyhow::Result<Answer> {
-        let addresses = self.in_order(addresses);
-        let first = Server::of(addresses.first().map_or("", String::as_str), target, identity);
-        if let Some(open) = self.take(&first) {
-            match self.exchange(first, open, request.clone(), until).await {
+        deadline: Instant,
+    ) -> anyhow::Result<BufferedResponse> {
+        let addresses = self.order_addresses(addresses);
+        let first = PoolKey::new(addresses.first().map_or("", String::as_str), target, identity);
+        if let Some(connection) = self.take(&first) {
+            match self.exchange(first, connection, request.clone(), deadline).await {
                 Err(Failure::Closed(_)) => {}
                 Err(Failure::Other(error)) => return Err(error),
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
             }
         }
-        let (address, open) = self.open(&addresses, target, config()?).await?;
-        let answer =
-            self.exchange(Server::of(&address, target, identity), open, request, until).await;
-        answer.map_err(|(Failure::Closed(error) | Failure::Other(error))| error)
+        let (address, connection) = self.open(&addresses, target, config()?).await?;
+        let response = self
+            .exchange(PoolKey::new(&address, target, identity), connection, request, deadline)
+            .await;
+        response.map_err(|(Failure::Closed(error) | Failure::Other(error))| error)
     }
 
     /// Sends a request, reads the response and returns the connection to the pool.
     async fn exchange(
         &self,
-        server: Server,
-        mut open: Open<Full<Bytes>>,
+        key: PoolKey,
+        mut connection: Connection<Full<Bytes>>,
         request: Request<Full<Bytes>>,
-        until: Instant,
-    ) -> Result<Answer, Failure> {
-        let Ok(answer) = timeout_at(until, exchange(&mut open.sender, request)).await else {
-            self.mark_unresponsive(&server.address);
+        deadline: Instant,
+    ) -> Result<BufferedResponse, Failure> {
+        let Ok(response) = timeout_at(deadline, exchange(&mut connection.sender, request)).await
+        else {
+            self.mark_unresponsive(&key.address);
             return Err(Failure::Other(anyhow!("context deadline exceeded")));
         };
-        let answer = answer?;
-        self.keep(server, open);
-        Ok(answer)
+        let response = response?;
+        self.release(key, connection);
+        Ok(response)
     }
 }
 
 async fn exchange(
     sender: &mut SendRequest<Full<Bytes>>,
     request: Request<Full<Bytes>>,
-) -> Result<Answer, Failure> {
+) -> Result<BufferedResponse, Failure> {
     let ended = |error: hyper::Error| Failure::Closed(transport_error(&error));
     sender.ready().await.map_err(ended)?;
-    let answer = sender.send_request(request).await;
-    let answer = answer.map_err(|error| {
+    let response = sender.send_request(request).await;
+    let response = response.map_err(|error| {
         if error.is_parse() { Failure::Other(anyhow::Error::msg(error)) } else { ended(error) }
     })?;
-    let (head, body) = answer.into_parts();
-    let body = Limited::new(body, ANSWER_BYTES_MAX)
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, RESPONSE_BYTES_MAX)
         .collect()
         .await
         .map_err(|error| Failure::Other(anyhow::Error::msg(error)))?;
-    Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
+    Ok(BufferedResponse { code: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
 #[cfg(test)]
@@ -247,8 +250,8 @@ mod tests {
     use super::*;
     use crate::testing::eventually;
 
-    /// Starts a server that counts connections and closes each after `answers` responses.
-    async fn server(answers: usize) -> (String, Arc<AtomicUsize>) {
+    /// Starts a server that counts connections and closes each after `responses_max` responses.
+    async fn server(responses_max: usize) -> (String, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let count = Arc::new(AtomicUsize::new(0));
@@ -256,70 +259,78 @@ mod tests {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 connections.fetch_add(1, Ordering::SeqCst);
-                let given = AtomicUsize::new(0);
-                let answer = service_fn(move |_: Request<Incoming>| {
-                    let is_last = given.fetch_add(1, Ordering::SeqCst) + 1 >= answers;
-                    let answer = if is_last {
+                let served = AtomicUsize::new(0);
+                let response = service_fn(move |_: Request<Incoming>| {
+                    let is_last = served.fetch_add(1, Ordering::SeqCst) + 1 >= responses_max;
+                    let response = if is_last {
                         Response::builder().header("connection", "close")
                     } else {
                         Response::builder()
                     };
-                    async move { answer.body(Full::new(Bytes::from_static(b"yes"))) }
+                    async move { response.body(Full::new(Bytes::from_static(b"yes"))) }
                 });
-                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), answer));
+                tokio::spawn(
+                    http1::Builder::new().serve_connection(TokioIo::new(stream), response),
+                );
             }
         });
         (address, count)
     }
 
-    async fn ask(
+    async fn send(
         connections: &Connections,
         addresses: Vec<String>,
-        time: Duration,
-    ) -> anyhow::Result<Answer> {
-        let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
+        timeout: Duration,
+    ) -> anyhow::Result<BufferedResponse> {
+        let target = Target::from_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
         let request = Request::post("/").header("host", "x").body(Full::default()).unwrap();
-        connections.ask(addresses, &target, None, || Ok(None), request, Instant::now() + time).await
+        connections
+            .send(addresses, &target, None, || Ok(None), request, Instant::now() + timeout)
+            .await
     }
 
     #[tokio::test]
     async fn connection_is_reused_until_the_server_closes_it() {
-        for (answers, expected) in [(usize::MAX, 1), (1, 4), (2, 2)] {
-            let (address, count) = server(answers).await;
+        for (responses_max, expected) in [(usize::MAX, 1), (1, 4), (2, 2)] {
+            let (address, count) = server(responses_max).await;
             let connections = Connections::default();
             for _ in 0..4 {
-                let answer = ask(&connections, vec![address.clone()], Duration::from_secs(60))
+                let response = send(&connections, vec![address.clone()], Duration::from_secs(60))
                     .await
                     .unwrap();
                 assert_eq!(
-                    (answer.code, answer.body.as_ref()),
+                    (response.code, response.body.as_ref()),
                     (StatusCode::OK, b"yes".as_slice())
                 );
             }
             assert_eq!(
                 count.load(Ordering::SeqCst),
                 expected,
-                "{answers} responses per connection"
+                "{responses_max} responses per connection"
             );
         }
     }
 
     #[tokio::test]
     async fn address_that_timed_out_is_tried_last() {
-        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (there, _) = server(usize::MAX).await;
-        let silent = silent.local_addr().unwrap().to_string();
+        let unresponsive = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (responsive, _) = server(usize::MAX).await;
+        let unresponsive = unresponsive.local_addr().unwrap().to_string();
         let connections = Connections::default();
-        let error = ask(&connections, vec![silent.clone()], Duration::from_millis(100))
+        let error = send(&connections, vec![unresponsive.clone()], Duration::from_millis(100))
             .await
             .err()
             .unwrap();
         assert_eq!(format!("{error:#}"), "context deadline exceeded");
         for _ in 0..20 {
             assert!(
-                ask(&connections, vec![silent.clone(), there.clone()], Duration::from_secs(60))
-                    .await
-                    .is_ok()
+                send(
+                    &connections,
+                    vec![unresponsive.clone(), responsive.clone()],
+                    Duration::from_secs(60)
+                )
+                .await
+                .is_ok()
             );
         }
     }
@@ -328,15 +339,15 @@ mod tests {
     async fn connection_returns_to_pool_after_response_is_read() {
         let (address, count) = server(usize::MAX).await;
         let connections = Arc::new(Connections::default());
-        let target = Target::of_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
-        let key = Server::of(&address, &target, None);
+        let target = Target::from_client_config(&serde_json::json!({"url": "http://x"})).unwrap();
+        let key = PoolKey::new(&address, &target, None);
         let (_, mut open) = connections.open(&[address], &target, None).await.unwrap();
         for _ in 0..3 {
             let request =
                 Request::post("/").header("host", "x").body(Full::<Bytes>::default()).unwrap();
-            let answer = open.sender.send_request(request).await.unwrap();
-            connections.keep_when_read(key.clone(), open);
-            answer.into_body().collect().await.unwrap();
+            let response = open.sender.send_request(request).await.unwrap();
+            connections.release_when_read(key.clone(), open);
+            response.into_body().collect().await.unwrap();
             open = eventually(async || connections.take(&key)).await;
         }
         assert_eq!(count.load(Ordering::SeqCst), 1);

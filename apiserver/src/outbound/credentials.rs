@@ -20,19 +20,19 @@ pub struct Credential {
 
 /// Credentials by server name. Referenced files are reloaded periodically.
 #[derive(Clone, Debug, Default)]
-pub struct Credentials(Option<Reloading<Known>>);
+pub struct Credentials(Option<Reloading<CredentialSet>>);
 
 #[derive(Debug, PartialEq, Eq)]
-struct Known {
+struct CredentialSet {
     by_server: BTreeMap<String, Credential>,
     /// The current context's credentials, used if no user name matches.
-    others: Option<Credential>,
+    default: Option<Credential>,
 }
 
 impl PartialEq for Credentials {
     fn eq(&self, other: &Self) -> bool {
         let now = Instant::now();
-        self.0.as_ref().map(|known| known.at(now)) == other.0.as_ref().map(|known| known.at(now))
+        self.0.as_ref().map(|set| set.at(now)) == other.0.as_ref().map(|set| set.at(now))
     }
 }
 
@@ -46,35 +46,35 @@ impl Credentials {
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Send + Sync + 'static,
     ) -> Result<Self, LoadError> {
         let text = text.to_vec();
-        let known = Reloading::new(move || {
+        let set = Reloading::new(move || {
             let kubeconfig::Users { by_name: by_server, current } =
                 kubeconfig::load_users(&text, &read)?;
-            let others = current.and_then(|name| by_server.get(&name)).cloned();
-            Ok(Known { by_server, others })
+            let default = current.and_then(|name| by_server.get(&name)).cloned();
+            Ok(CredentialSet { by_server, default })
         })?;
-        Ok(Self(Some(known)))
+        Ok(Self(Some(set)))
     }
 
     /// The credentials to present to `target`.
     #[must_use]
-    pub fn of(&self, target: &Target) -> Option<Credential> {
-        self.0.as_ref()?.at(Instant::now()).of(target).cloned()
+    pub fn for_target(&self, target: &Target) -> Option<Credential> {
+        self.0.as_ref()?.at(Instant::now()).for_target(target).cloned()
     }
 }
 
-impl Known {
+impl CredentialSet {
     /// Matches the exact name first, then `*.SUFFIX` wildcards, then `*`. Port 443 may be omitted.
-    fn of(&self, target: &Target) -> Option<&Credential> {
-        let named = self.named(&format!("{}:{}", target.host, target.port));
-        let named = named.or_else(|| self.named(&target.host).filter(|_| target.port == 443));
-        named.or_else(|| self.by_server.get("*")).or(self.others.as_ref())
+    fn for_target(&self, target: &Target) -> Option<&Credential> {
+        let by_name = self.by_name(&format!("{}:{}", target.host, target.port));
+        let by_name = by_name.or_else(|| self.by_name(&target.host).filter(|_| target.port == 443));
+        by_name.or_else(|| self.by_server.get("*")).or(self.default.as_ref())
     }
 
-    fn named(&self, server: &str) -> Option<&Credential> {
-        let ends = server.match_indices('.').map(|(dot, _)| format!("*{}", &server[dot..]));
+    fn by_name(&self, server: &str) -> Option<&Credential> {
+        let wildcards = server.match_indices('.').map(|(dot, _)| format!("*{}", &server[dot..]));
         self.by_server
             .get(server)
-            .or_else(|| ends.into_iter().find_map(|end| self.by_server.get(&end)))
+            .or_else(|| wildcards.into_iter().find_map(|wildcard| self.by_server.get(&wildcard)))
     }
 }
 
@@ -94,9 +94,9 @@ mod tests {
         let context = "current-context: c, contexts: [{name: c, context: {user: other}}]";
         let all = parse(format!("{{users: [{}], {context}}}", users.join(", ")));
         let some = parse(format!("{{users: [{}, {}], {context}}}", users[2], users[4]));
-        let shown = |credentials: &Credentials, url: &str| {
-            let target = Target::of_client_config(&serde_json::json!({ "url": url })).unwrap();
-            credentials.of(&target).and_then(|found| found.authorization).unwrap()
+        let authorization_for = |credentials: &Credentials, url: &str| {
+            let target = Target::from_client_config(&serde_json::json!({ "url": url })).unwrap();
+            credentials.for_target(&target).and_then(|found| found.authorization).unwrap()
         };
         for (url, expected) in [
             ("https://a.n.svc:8443/x", "a.n.svc:8443"),
@@ -105,8 +105,8 @@ mod tests {
             ("https://b.n.svc", "*.svc"),
             ("https://b.example", "*"),
         ] {
-            assert_eq!(shown(&all, url), format!("Bearer {expected}"), "{url}");
+            assert_eq!(authorization_for(&all, url), format!("Bearer {expected}"), "{url}");
         }
-        assert_eq!(shown(&some, "https://b.example"), "Bearer other");
+        assert_eq!(authorization_for(&some, "https://b.example"), "Bearer other");
     }
 }

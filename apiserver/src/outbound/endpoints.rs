@@ -15,11 +15,11 @@ use tokio::time::Instant;
 /// How long an unresponsive endpoint stays deprioritized.
 const UNRESPONSIVE_TTL: Duration = Duration::from_secs(60);
 /// Delay before the next endpoint is tried in parallel with a pending connection attempt.
-const HEAD_START: Duration = Duration::from_millis(500);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum endpoints tried per request.
-const TRIED_MAX: usize = 5;
+const ATTEMPTS_MAX: usize = 5;
 /// Maximum unresponsive endpoints tracked.
-const SILENT_MAX: usize = 1024;
+const UNRESPONSIVE_MAX: usize = 1024;
 
 /// Unresponsive endpoints, each with the time of its last timeout.
 #[derive(Debug, Default)]
@@ -27,23 +27,23 @@ pub(super) struct Endpoints(Mutex<HashMap<String, Instant>>);
 
 impl Endpoints {
     /// Shuffles the addresses and moves recently unresponsive ones to the end.
-    pub(super) fn in_order(&self, mut addresses: Vec<String>) -> Vec<String> {
-        let mut silent = self.0.lock();
-        silent.retain(|_, since| since.elapsed() < UNRESPONSIVE_TTL);
+    pub(super) fn order_addresses(&self, mut addresses: Vec<String>) -> Vec<String> {
+        let mut unresponsive = self.0.lock();
+        unresponsive.retain(|_, since| since.elapsed() < UNRESPONSIVE_TTL);
         addresses.shuffle(&mut rand::rng());
-        addresses.sort_by_key(|address| silent.contains_key(address));
+        addresses.sort_by_key(|address| unresponsive.contains_key(address));
         addresses
     }
 
     pub(super) fn mark_unresponsive(&self, address: &str) {
-        let mut silent = self.0.lock();
-        if silent.len() < SILENT_MAX {
-            silent.insert(address.to_owned(), Instant::now());
+        let mut unresponsive = self.0.lock();
+        if unresponsive.len() < UNRESPONSIVE_MAX {
+            unresponsive.insert(address.to_owned(), Instant::now());
         }
     }
 
     /// Tries the addresses in order, starting each attempt when an earlier one fails or after
-    /// [`HEAD_START`].
+    /// [`CONNECTION_ATTEMPT_DELAY`].
     ///
     /// # Errors
     /// The first error, if every attempt fails.
@@ -52,22 +52,23 @@ impl Endpoints {
         addresses: &[String],
         connect: impl Fn(String) -> BoxFuture<'a, anyhow::Result<C>>,
     ) -> anyhow::Result<(String, C)> {
-        let mut tries = FuturesUnordered::new();
-        let mut refusal = None;
-        let mut next = addresses.iter().take(TRIED_MAX).peekable();
+        let mut attempts = FuturesUnordered::new();
+        let mut first_error = None;
+        let mut remaining = addresses.iter().take(ATTEMPTS_MAX).peekable();
         loop {
-            let begun = next.next();
-            if let Some(address) = begun {
-                tries.push(connect(address.clone()).map(move |tried| (address.clone(), tried)));
+            let started = remaining.next();
+            if let Some(address) = started {
+                attempts
+                    .push(connect(address.clone()).map(move |result| (address.clone(), result)));
             }
-            let is_last = next.peek().is_none();
+            let is_last = remaining.peek().is_none();
             tokio::select! {
-                Some((address, tried)) = tries.next() => match tried {
+                Some((address, result)) = attempts.next() => match result {
                     Ok(connection) => return Ok((address, connection)),
-                    Err(error) => drop(refusal.get_or_insert(error)),
+                    Err(error) => drop(first_error.get_or_insert(error)),
                 },
-                () = tokio::time::sleep(HEAD_START), if !is_last => begun.into_iter().for_each(|address| self.mark_unresponsive(address)),
-                else => return Err(refusal.unwrap_or_else(|| anyhow!("no address"))),
+                () = tokio::time::sleep(CONNECTION_ATTEMPT_DELAY), if !is_last => started.into_iter().for_each(|address| self.mark_unresponsive(address)),
+                else => return Err(first_error.unwrap_or_else(|| anyhow!("no address"))),
             }
         }
     }
@@ -84,19 +85,19 @@ mod tests {
         let endpoints = Endpoints::default();
         let addresses = ["gone", "closed", "there"].map(str::to_owned);
         let connect = |address: String| {
-            let tried = async move {
+            let result = async move {
                 match address.as_str() {
                     "gone" => std::future::pending().await,
                     "closed" => Err(anyhow!("connection refused")),
                     _ => Ok(()),
                 }
             };
-            tried.boxed()
+            result.boxed()
         };
         assert_eq!(endpoints.connect(&addresses, connect).await.unwrap(), ("there".to_owned(), ()));
         for _ in 0..20 {
             assert_eq!(
-                endpoints.in_order(addresses.to_vec()).last().map(String::as_str),
+                endpoints.order_addresses(addresses.to_vec()).last().map(String::as_str),
                 Some("gone")
             );
         }

@@ -22,13 +22,14 @@ use rustls::ClientConfig;
 use serde_json::Value;
 
 use super::{
-    Answer, Connections, Credential, Identity, LoadError, Target, proxy, reload::Reloading, tls,
+    BufferedResponse, Connections, Credential, Identity, LoadError, Target, proxy,
+    reload::Reloading, tls,
 };
 
 /// Maximum number of attempts for a request that is retried.
 const ATTEMPTS: u32 = 5;
 /// Initial retry backoff. It grows by a factor of 1.5 per retry.
-const PAUSE: Duration = Duration::from_millis(500);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 
 /// A webhook server and its connection pool.
 #[derive(Clone, Debug)]
@@ -67,8 +68,8 @@ impl Server {
     }
 
     /// Posts JSON and returns the parsed response body, or null if the body is not JSON.
-    pub async fn post(&self, body: &Value, deadline: Duration) -> anyhow::Result<Value> {
-        self.exchange(body, tokio::time::Instant::now() + deadline)
+    pub async fn post(&self, body: &Value, timeout: Duration) -> anyhow::Result<Value> {
+        self.exchange(body, tokio::time::Instant::now() + timeout)
             .await
             .map_err(|failure| failure.error)
     }
@@ -77,23 +78,28 @@ impl Server {
     pub async fn post_with_retries(
         &self,
         body: &Value,
-        deadline: Duration,
-    ) -> Result<Value, Failure> {
-        let until = tokio::time::Instant::now() + deadline;
-        let mut pause = PAUSE;
+        timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        let deadline = tokio::time::Instant::now() + timeout;
+        let mut backoff = INITIAL_BACKOFF;
         for _ in 1..ATTEMPTS {
-            match self.exchange(body, until).await {
+            match self.exchange(body, deadline).await {
                 Err(failure)
-                    if failure.is_temporary && tokio::time::Instant::now() + pause < until => {}
-                answered => return answered,
+                    if failure.is_temporary && tokio::time::Instant::now() + backoff < deadline => {
+                }
+                result => return result,
             }
-            tokio::time::sleep(pause.mul_f64(rand::random_range(1.0..1.2))).await;
-            pause = pause.mul_f64(1.5);
+            tokio::time::sleep(backoff.mul_f64(rand::random_range(1.0..1.2))).await;
+            backoff = backoff.mul_f64(1.5);
         }
-        self.exchange(body, until).await
+        self.exchange(body, deadline).await
     }
 
-    async fn exchange(&self, body: &Value, until: tokio::time::Instant) -> Result<Value, Failure> {
+    async fn exchange(
+        &self,
+        body: &Value,
+        deadline: tokio::time::Instant,
+    ) -> Result<Value, RequestError> {
         let endpoint = self.endpoint.at(Instant::now());
         let target = &endpoint.target;
         let request = if endpoint.tls.is_some() {
@@ -112,30 +118,30 @@ impl Server {
         let request =
             request.body(Full::new(Bytes::from(body.to_string()))).map_err(anyhow::Error::new)?;
         let addresses = vec![target.authority()];
-        let work = self.connections.ask(
+        let exchange = self.connections.send(
             addresses,
             target,
             endpoint.credential.identity.as_ref(),
             || Ok(endpoint.tls.clone()),
             request,
-            until,
+            deadline,
         );
-        let answered = tokio::time::timeout_at(until, work).await;
-        let Answer { code, headers, body } =
-            answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))?;
+        let result = tokio::time::timeout_at(deadline, exchange).await;
+        let BufferedResponse { code, headers, body } =
+            result.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))?;
         if !code.is_success() {
             let error =
                 anyhow!("the server returned {code}: {}", String::from_utf8_lossy(&body).trim());
             let is_temporary = matches!(code.as_u16(), 429 | 500 | 504)
                 || headers.contains_key(header::RETRY_AFTER);
-            return Err(Failure { error, code: Some(code), is_temporary });
+            return Err(RequestError { error, code: Some(code), is_temporary });
         }
         Ok(serde_json::from_slice(&body).unwrap_or_default())
     }
 }
 
 /// A failed request.
-pub struct Failure {
+pub struct RequestError {
     pub error: anyhow::Error,
     /// `None` if there was no response.
     pub code: Option<http::StatusCode>,
@@ -143,7 +149,7 @@ pub struct Failure {
     is_temporary: bool,
 }
 
-impl From<anyhow::Error> for Failure {
+impl From<anyhow::Error> for RequestError {
     fn from(error: anyhow::Error) -> Self {
         Self { error, code: None, is_temporary: false }
     }
@@ -156,20 +162,20 @@ impl Endpoint {
             .map_err(LoadError::Kubeconfig)?;
         let url = url::Url::parse(&cluster.server)
             .map_err(|error| LoadError::InvalidServerUrl { url: cluster.server.clone(), error })?;
-        let authorities = cluster.ca_certificates(read).map_err(LoadError::Kubeconfig)?;
+        let ca_bundle = cluster.ca_certificates(read).map_err(LoadError::Kubeconfig)?;
         let config = serde_json::json!({ "url": cluster.server });
-        let mut target = Target::of_client_config(&config)?;
+        let mut target = Target::from_client_config(&config)?;
         target.insecure = cluster.insecure_skip_tls_verify;
         target.proxy = cluster.proxy_url;
-        target.certificate_name = cluster.tls_server_name;
-        if !target.proxy.is_empty() && proxy::of_kubeconfig(&target).is_none() {
+        target.server_name = cluster.tls_server_name;
+        if !target.proxy.is_empty() && proxy::from_kubeconfig(&target).is_none() {
             return Err(LoadError::InvalidProxyUrl);
         }
         let credential = credential(&user, read)?;
         let identity = credential.identity.as_ref().map(Identity::resolver).transpose()?;
-        let trust = match &authorities {
+        let trust = match &ca_bundle {
             _ if target.insecure => tls::Trust::Anyone,
-            Some(authorities) => tls::Trust::Authorities(authorities),
+            Some(ca_bundle) => tls::Trust::Authorities(ca_bundle),
             None => tls::Trust::Machine,
         };
         let tls = match url.scheme() {
@@ -177,7 +183,7 @@ impl Endpoint {
             _ => Some(tls::config(trust, identity)?),
         };
         // A plain HTTP target has no TLS configuration with which to verify an HTTPS proxy.
-        target.authorities = authorities.unwrap_or_default();
+        target.ca_bundle = ca_bundle.unwrap_or_default();
         Ok(Self { target, tls, credential })
     }
 }
@@ -252,13 +258,13 @@ mod tests {
                 let is_first = count.fetch_add(1, Ordering::SeqCst) == 0;
                 async move { answer_json(if is_first { code } else { 200 }, &serde_json::json!({})) }
             });
-            let answer = webhook
+            let response = webhook
                 .await
                 .kubeconfig_server("/")
                 .post_with_retries(&Value::Null, Duration::from_secs(60))
                 .await;
             assert_eq!(
-                (answer.is_ok(), calls.load(Ordering::SeqCst)),
+                (response.is_ok(), calls.load(Ordering::SeqCst)),
                 (expected == 2, expected),
                 "{code}"
             );
@@ -272,7 +278,7 @@ mod tests {
         })
         .await;
         let config = webhook.client_config("/");
-        for (name, is_good) in [("webhook.example", true), ("", false)] {
+        for (name, is_trusted) in [("webhook.example", true), ("", false)] {
             let cluster = serde_json::json!({
                 "server": config["url"],
                 "certificate-authority-data": config["caBundle"],
@@ -281,8 +287,8 @@ mod tests {
             let kubeconfig =
                 serde_json::json!({ "clusters": [{ "cluster": cluster }] }).to_string();
             let server = Server::parse(kubeconfig.as_bytes(), |_| Ok(Vec::new())).unwrap();
-            let answer = server.post(&Value::Null, Duration::from_secs(60)).await;
-            assert_eq!(answer.is_ok(), is_good, "{name}: {answer:?}");
+            let response = server.post(&Value::Null, Duration::from_secs(60)).await;
+            assert_eq!(response.is_ok(), is_trusted, "{name}: {response:?}");
         }
     }
 }

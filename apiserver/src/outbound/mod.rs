@@ -52,9 +52,9 @@ pub use self::{
 use crate::{storage::Storage, tcp::set_socket_options};
 
 /// Timeout for establishing a connection.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response body size.
-pub const ANSWER_BYTES_MAX: usize = 6 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 6 << 20;
 
 /// A client certificate and private key, as PEM.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -83,7 +83,7 @@ pub struct Target {
     /// The host for the `Host` header and, by default, for certificate verification.
     pub host: String,
     /// If non-empty, replaces `host` in certificate verification.
-    pub certificate_name: String,
+    pub server_name: String,
     /// The port of the Service or URL, which may differ from the endpoint's port.
     pub port: u16,
     /// The request path, starting with a slash.
@@ -91,7 +91,7 @@ pub struct Target {
     /// Namespace and name, if the target is a Service.
     pub service: Option<(String, String)>,
     /// The CA bundle, as PEM.
-    pub authorities: Vec<u8>,
+    pub ca_bundle: Vec<u8>,
     /// Whether to skip server certificate verification.
     pub insecure: bool,
     /// The proxy URL. If empty, `HTTPS_PROXY` and `NO_PROXY` apply.
@@ -100,9 +100,9 @@ pub struct Target {
 
 impl Target {
     /// Parses the `clientConfig` of a webhook.
-    pub fn of_client_config(config: &Value) -> Result<Self, ConfigError> {
+    pub fn from_client_config(config: &Value) -> Result<Self, ConfigError> {
         let bundle = config["caBundle"].as_str().unwrap_or_default();
-        let authorities =
+        let ca_bundle =
             BASE64_STANDARD.decode(bundle).map_err(|_| ConfigError::CaBundleNotBase64)?;
         if let Some(text) = config["url"].as_str() {
             let url = url::Url::parse(text).map_err(ConfigError::UnparsableUrl)?;
@@ -115,17 +115,17 @@ impl Target {
                 port,
                 path,
                 service: None,
-                authorities,
+                ca_bundle,
                 insecure: false,
                 proxy: String::new(),
-                certificate_name: String::new(),
+                server_name: String::new(),
             });
         }
         let service = &config["service"];
-        let part = |name: &str| service[name].as_str().unwrap_or_default().to_owned();
-        let namespace = part("namespace");
-        let name = part("name");
-        let path = match part("path") {
+        let field = |name: &str| service[name].as_str().unwrap_or_default().to_owned();
+        let namespace = field("namespace");
+        let name = field("name");
+        let path = match field("path") {
             path if path.is_empty() => "/".to_owned(),
             path if path.starts_with('/') => path,
             path => format!("/{path}"),
@@ -135,17 +135,17 @@ impl Target {
             port: service["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or(443),
             path,
             service: Some((namespace, name)),
-            authorities,
+            ca_bundle,
             insecure: false,
             proxy: String::new(),
-            certificate_name: String::new(),
+            server_name: String::new(),
         })
     }
 
     /// Returns the target of an APIService that is backed by a Service; `None` for a locally served
     /// APIService.
     #[must_use]
-    pub fn of_api_service(object: &Value) -> Option<Result<Self, ConfigError>> {
+    pub fn from_api_service(object: &Value) -> Option<Result<Self, ConfigError>> {
         let spec = &object["spec"];
         if !spec["service"].is_object() {
             return None;
@@ -153,24 +153,24 @@ impl Target {
         let config =
             serde_json::json!({ "service": spec["service"], "caBundle": spec["caBundle"] });
         let insecure = spec["insecureSkipTLSVerify"] == true;
-        Some(Self::of_client_config(&config).map(|target| Self { insecure, ..target }))
+        Some(Self::from_client_config(&config).map(|target| Self { insecure, ..target }))
     }
 
     /// How the server's certificate is verified. Without a CA bundle, the system roots are used.
     #[must_use]
     pub fn trust(&self) -> tls::Trust<'_> {
-        match &self.authorities {
+        match &self.ca_bundle {
             _ if self.insecure => tls::Trust::Anyone,
-            none if none.is_empty() => tls::Trust::Machine,
-            named => tls::Trust::Authorities(named),
+            empty if empty.is_empty() => tls::Trust::Machine,
+            bundle => tls::Trust::Authorities(bundle),
         }
     }
 
     /// Appends the webhook `timeout` parameter to the path, rounded up to whole seconds.
     #[must_use]
-    pub fn path_with_timeout(&self, deadline: Duration) -> String {
+    pub fn path_with_timeout(&self, timeout: Duration) -> String {
         let separator = if self.path.contains('?') { '&' } else { '?' };
-        let seconds = deadline.as_secs() + u64::from(deadline.subsec_nanos() > 0);
+        let seconds = timeout.as_secs() + u64::from(timeout.subsec_nanos() > 0);
         format!("{}{separator}timeout={seconds}s", self.path)
     }
 
@@ -215,14 +215,15 @@ where
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let Some(config) = config else {
-        return http1_handshake(in_time(address, proxy::connect_plain(address, target)).await?)
-            .await;
+        return http1_handshake(
+            with_connect_timeout(address, proxy::connect_plain(address, target)).await?,
+        )
+        .await;
     };
-    let name =
-        if target.certificate_name.is_empty() { &target.host } else { &target.certificate_name };
+    let name = if target.server_name.is_empty() { &target.host } else { &target.server_name };
     let name = ServerName::try_from(name.clone()).map_err(anyhow::Error::msg)?;
-    let secured = async {
-        let stream = match proxy::of(target) {
+    let handshake = async {
+        let stream = match proxy::for_target(target) {
             Some(proxy) => proxy::connect(&proxy, target, &config).await?,
             None => Either::Left(dial(address).await?),
         };
@@ -231,22 +232,22 @@ where
             .await
             .map_err(|error| tls::handshake_error(&error))
     };
-    http1_handshake(in_time(address, secured).await?).await
+    http1_handshake(with_connect_timeout(address, handshake).await?).await
 }
 
 async fn dial(address: &str) -> anyhow::Result<TcpStream> {
     let stream = TcpStream::connect(address).await;
-    let stream =
-        stream.map_err(|error| anyhow!("dial tcp {address}: connect: {}", reason(&error)))?;
+    let stream = stream
+        .map_err(|error| anyhow!("dial tcp {address}: connect: {}", socket_error_text(&error)))?;
     set_socket_options(&stream);
     Ok(stream)
 }
 
 /// Whether an address is unreachable or times out. A refused connection does not count, because its
 /// host is up.
-pub async fn has_vanished(address: &str) -> bool {
+pub async fn is_unreachable(address: &str) -> bool {
     use std::io::ErrorKind::{HostUnreachable, NetworkUnreachable, TimedOut};
-    match tokio::time::timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await {
+    match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
         Ok(connected) => connected.is_err_and(|error| {
             matches!(error.kind(), HostUnreachable | NetworkUnreachable | TimedOut)
         }),
@@ -254,11 +255,11 @@ pub async fn has_vanished(address: &str) -> bool {
     }
 }
 
-async fn in_time<T>(
+async fn with_connect_timeout<T>(
     address: &str,
     connect: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let connected = tokio::time::timeout(CONNECT_DEADLINE, connect).await;
+    let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
     connected.unwrap_or_else(|_| Err(anyhow!("dial tcp {address}: i/o timeout")))
 }
 
@@ -279,37 +280,37 @@ where
 pub(crate) fn transport_error(error: &hyper::Error) -> anyhow::Error {
     let cause =
         std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<std::io::Error>());
-    let is_end = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
-    if is_end || error.is_incomplete_message() { anyhow!("EOF") } else { anyhow!("{error}") }
+    let is_eof = cause.is_some_and(|cause| cause.kind() == std::io::ErrorKind::UnexpectedEof);
+    if is_eof || error.is_incomplete_message() { anyhow!("EOF") } else { anyhow!("{error}") }
 }
 
 /// A fully buffered response.
-pub struct Answer {
+pub struct BufferedResponse {
     pub code: StatusCode,
     pub headers: HeaderMap,
-    /// At most [`ANSWER_BYTES_MAX`] bytes.
+    /// At most [`RESPONSE_BYTES_MAX`] bytes.
     pub body: Bytes,
 }
 
-/// Sends a request over a new connection and reads the whole response within `deadline`.
+/// Sends a request over a new connection and reads the whole response within `timeout`.
 pub async fn exchange(
     address: &str,
     target: &Target,
     config: Arc<ClientConfig>,
     request: Request<Full<Bytes>>,
-    deadline: Duration,
-) -> anyhow::Result<Answer> {
-    let work = async {
+    timeout: Duration,
+) -> anyhow::Result<BufferedResponse> {
+    let round_trip = async {
         let (head, body) = send(address, target, config, request).await?.into_parts();
         let body =
-            Limited::new(body, ANSWER_BYTES_MAX).collect().await.map_err(anyhow::Error::msg)?;
-        Ok(Answer { code: head.status, headers: head.headers, body: body.to_bytes() })
+            Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(anyhow::Error::msg)?;
+        Ok(BufferedResponse { code: head.status, headers: head.headers, body: body.to_bytes() })
     };
-    let answered = tokio::time::timeout(deadline, work).await;
-    answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
+    let result = tokio::time::timeout(timeout, round_trip).await;
+    result.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")))
 }
 
-/// Posts JSON and parses the JSON response within `deadline`. Transport errors include the method
+/// Posts JSON and parses the JSON response within `timeout`. Transport errors include the method
 /// and URL, as in Go's client.
 pub async fn post_json(
     storage: &Storage,
@@ -317,10 +318,10 @@ pub async fn post_json(
     credential: Option<&Credential>,
     path: &str,
     body: &Value,
-    deadline: Duration,
+    timeout: Duration,
 ) -> anyhow::Result<Value> {
     if loopback::is_loopback_target(target) {
-        return parse_response(storage.loopback.ask(path, body, deadline).await?);
+        return parse_response(storage.loopback.post(path, body, timeout).await?);
     }
     let url = target.url(path);
     let mut request = Request::builder()
@@ -337,16 +338,16 @@ pub async fn post_json(
         request.headers_mut().insert(header::AUTHORIZATION, authorization);
     }
     let identity = credential.and_then(|credential| credential.identity.as_ref());
-    let until = tokio::time::Instant::now() + deadline;
+    let deadline = tokio::time::Instant::now() + timeout;
     let tls_config =
         || tls::config(target.trust(), identity.map(Identity::resolver).transpose()?).map(Some);
-    let answered = async {
+    let result = async {
         let addresses = addresses(storage, target).await?;
-        storage.connections.ask(addresses, target, identity, tls_config, request, until).await
+        storage.connections.send(addresses, target, identity, tls_config, request, deadline).await
     };
-    let answered = tokio::time::timeout_at(until, answered).await;
-    let answered = answered.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")));
-    parse_response(answered.with_context(|| format!("Post {url:?}"))?)
+    let result = tokio::time::timeout_at(deadline, result).await;
+    let result = result.unwrap_or_else(|_| Err(anyhow!("context deadline exceeded")));
+    parse_response(result.with_context(|| format!("Post {url:?}"))?)
 }
 
 /// Parses the JSON object in a response.
@@ -354,10 +355,10 @@ pub async fn post_json(
 /// # Errors
 /// The status is an error, or the body is empty or malformed. Messages match kube-apiserver's
 /// client.
-pub fn parse_response(answer: Answer) -> anyhow::Result<Value> {
-    let Answer { code, headers, body } = answer;
+pub fn parse_response(response: BufferedResponse) -> anyhow::Result<Value> {
+    let BufferedResponse { code, headers, body } = response;
     if !code.is_success() {
-        bail!(refusal(code.as_u16(), &String::from_utf8_lossy(&body)));
+        bail!(error_message(code.as_u16(), &String::from_utf8_lossy(&body)));
     }
     if body.is_empty() {
         let type_ = headers
@@ -366,29 +367,29 @@ pub fn parse_response(answer: Answer) -> anyhow::Result<Value> {
             .unwrap_or("application/json");
         bail!("0-length response with status code: {} and content type: {type_}", code.as_u16());
     }
-    read(&body).context("couldn't get version/kind; json parse error")
+    parse_body(&body).context("couldn't get version/kind; json parse error")
 }
 
 /// Parses a response body. Non-JSON text is treated as a string, because Kubernetes would parse it
 /// as a YAML scalar.
-fn read(body: &[u8]) -> anyhow::Result<Value> {
-    let answer = match serde_json::from_slice(body) {
+fn parse_body(body: &[u8]) -> anyhow::Result<Value> {
+    let value = match serde_json::from_slice(body) {
         Err(error) if body.trim_ascii_start().starts_with(b"{") => {
             bail!(go_syntax_error(&error, body));
         }
         Err(_) => Value::from(""),
-        Ok(answer) => answer,
+        Ok(value) => value,
     };
-    if matches!(answer, Value::Object(_) | Value::Null) {
-        Ok(answer)
+    if matches!(value, Value::Object(_) | Value::Null) {
+        Ok(value)
     } else {
-        Err(anyhow!(not_an_object(&answer)))
+        Err(anyhow!(not_an_object(&value)))
     }
 }
 
 /// Returns the message from an error response's Status body, falling back to a generic message for
 /// the status code.
-fn refusal(code: u16, body: &str) -> String {
+fn error_message(code: u16, body: &str) -> String {
     let parsed: Status = serde_json::from_str(body).unwrap_or_default();
     if parsed.kind == "Status" && parsed.status != "Success" && !parsed.message.is_empty() {
         return parsed.message;
@@ -418,7 +419,7 @@ fn refusal(code: u16, body: &str) -> String {
 }
 
 /// Formats a socket error as Go does.
-pub(crate) fn reason(error: &std::io::Error) -> String {
+pub(crate) fn socket_error_text(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         std::io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
@@ -435,22 +436,23 @@ mod tests {
 
     #[test]
     fn client_configs_are_services_or_urls() {
-        let target = Target::of_client_config(
+        let target = Target::from_client_config(
             &json!({"service": {"namespace": "n", "name": "s", "path": "x", "port": 8443}}),
         )
         .unwrap();
         assert_eq!(target.url(&target.path), "https://s.n.svc:8443/x");
-        let target = Target::of_client_config(&json!({"url": "https://h.example/p?q=1"})).unwrap();
+        let target =
+            Target::from_client_config(&json!({"url": "https://h.example/p?q=1"})).unwrap();
         assert_eq!(
             (target.host.as_str(), target.port, target.path.as_str()),
             ("h.example", 443, "/p?q=1")
         );
-        assert!(Target::of_client_config(&json!({"url": "x"})).is_err());
+        assert!(Target::from_client_config(&json!({"url": "x"})).is_err());
     }
 
     #[test]
     fn system_roots_are_used_without_ca_bundle() {
-        let target = |config: Value| Target::of_client_config(&config).unwrap();
+        let target = |config: Value| Target::from_client_config(&config).unwrap();
         assert!(matches!(target(json!({"url": "https://h.example"})).trust(), tls::Trust::Machine));
         assert!(matches!(
             target(json!({"url": "https://h.example", "caBundle": "eA=="})).trust(),
@@ -460,22 +462,25 @@ mod tests {
 
     #[test]
     fn bad_responses_produce_kubernetes_error_messages() {
-        assert_eq!(read(b"{\"a\": 1}").unwrap(), json!({"a": 1}));
-        assert_eq!(read(b"{").unwrap_err().to_string(), "unexpected end of JSON input");
-        let of_text = read(b"<html>").unwrap_err().to_string();
+        assert_eq!(parse_body(b"{\"a\": 1}").unwrap(), json!({"a": 1}));
+        assert_eq!(parse_body(b"{").unwrap_err().to_string(), "unexpected end of JSON input");
+        let text_error = parse_body(b"<html>").unwrap_err().to_string();
         assert!(
-            of_text.starts_with(
+            text_error.starts_with(
                 "json: cannot unmarshal string into Go value of type struct { APIVersion string"
             ),
-            "{of_text}"
+            "{text_error}"
         );
         assert_eq!(
-            refusal(400, r#"{"kind": "Status", "status": "Failure", "message": "not you"}"#),
+            error_message(400, r#"{"kind": "Status", "status": "Failure", "message": "not you"}"#),
             "not you"
         );
-        assert_eq!(refusal(404, "not here"), "the server could not find the requested resource");
         assert_eq!(
-            refusal(422, ""),
+            error_message(404, "not here"),
+            "the server could not find the requested resource"
+        );
+        assert_eq!(
+            error_message(422, ""),
             "the server rejected our request due to an error in our request"
         );
     }

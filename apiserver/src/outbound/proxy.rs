@@ -35,7 +35,7 @@ use tower::Service;
 use super::{ConfigError, Target, dial, http1_handshake, tls, transport_error};
 
 /// The transport to a server: plain TCP, or TLS to an HTTPS proxy.
-pub(super) type Route = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub(super) type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// `HTTPS_PROXY` and `NO_PROXY`, read on first use.
 static ENVIRONMENT: LazyLock<(Matcher, NoProxy)> = LazyLock::new(|| {
@@ -58,25 +58,25 @@ fn parse(https_proxy: &str, no_proxy: &str) -> (Matcher, NoProxy) {
 }
 
 /// The proxy to use for a target, if any.
-pub(super) fn of(target: &Target) -> Option<Intercept> {
+pub(super) fn for_target(target: &Target) -> Option<Intercept> {
     if target.proxy.is_empty() {
-        return of_environment(&ENVIRONMENT, target);
+        return from_environment(&ENVIRONMENT, target);
     }
-    of_kubeconfig(target)
+    from_kubeconfig(target)
 }
 
 /// The proxy that the target's kubeconfig names. `None` if it names none, or if its URL is not a
 /// proxy's.
-pub(super) fn of_kubeconfig(target: &Target) -> Option<Intercept> {
+pub(super) fn from_kubeconfig(target: &Target) -> Option<Intercept> {
     Matcher::builder().all(target.proxy.as_str()).build().intercept(&uri(target)?)
 }
 
 /// Loopback addresses and Services bypass the environment's proxy.
-fn of_environment((proxy, no_proxy): &(Matcher, NoProxy), target: &Target) -> Option<Intercept> {
-    let is_here = target.host == "localhost"
+fn from_environment((proxy, no_proxy): &(Matcher, NoProxy), target: &Target) -> Option<Intercept> {
+    let is_loopback = target.host == "localhost"
         || target.host.parse().is_ok_and(|address: IpAddr| address.is_loopback());
     let is_direct =
-        is_here || target.service.is_some() || no_proxy.matches(&target.host, target.port);
+        is_loopback || target.service.is_some() || no_proxy.matches(&target.host, target.port);
     if is_direct { None } else { proxy.intercept(&uri(target)?) }
 }
 
@@ -90,9 +90,9 @@ pub(super) async fn connect(
     proxy: &Intercept,
     target: &Target,
     config: &Arc<ClientConfig>,
-) -> anyhow::Result<Route> {
+) -> anyhow::Result<Transport> {
     if is_socks(proxy) {
-        return socks(address(proxy, 1080), proxy, target).await.map(Either::Left);
+        return connect_socks(address(proxy, 1080), proxy, target).await.map(Either::Left);
     }
     let stream = dial_proxy(proxy, || Ok(Arc::clone(config))).await?;
     tunnel(stream, proxy, target).await
@@ -100,11 +100,14 @@ pub(super) async fn connect(
 
 /// Opens a connection for plain HTTP requests to a target, which [`plain_request`] builds.
 /// `HTTPS_PROXY` does not apply.
-pub(super) async fn connect_plain(target_address: &str, target: &Target) -> anyhow::Result<Route> {
-    match of_kubeconfig(target) {
+pub(super) async fn connect_plain(
+    target_address: &str,
+    target: &Target,
+) -> anyhow::Result<Transport> {
+    match from_kubeconfig(target) {
         None => dial(target_address).await.map(Either::Left),
         Some(proxy) if is_socks(&proxy) => {
-            socks(address(&proxy, 1080), &proxy, target).await.map(Either::Left)
+            connect_socks(address(&proxy, 1080), &proxy, target).await.map(Either::Left)
         }
         Some(proxy) => dial_proxy(&proxy, || tls::config(target.trust(), None)).await,
     }
@@ -113,7 +116,7 @@ pub(super) async fn connect_plain(target_address: &str, target: &Target) -> anyh
 /// Starts a plain HTTP request to a target. An HTTP proxy needs the absolute URL, and its
 /// credentials in every request.
 pub(super) fn plain_request(target: &Target) -> Builder {
-    let Some(proxy) = of_kubeconfig(target).filter(|proxy| !is_socks(proxy)) else {
+    let Some(proxy) = from_kubeconfig(target).filter(|proxy| !is_socks(proxy)) else {
         return Request::builder().uri(&target.path);
     };
     let request = Request::builder().uri(format!("http://{}{}", target.authority(), target.path));
@@ -136,7 +139,7 @@ fn address(proxy: &Intercept, default_port: u16) -> String {
 async fn dial_proxy(
     proxy: &Intercept,
     config: impl FnOnce() -> Result<Arc<ClientConfig>, ConfigError>,
-) -> anyhow::Result<Route> {
+) -> anyhow::Result<Transport> {
     const CONTEXT: &str = "proxyconnect tcp";
     match proxy.uri().scheme_str().unwrap_or_default() {
         "http" => dial(&address(proxy, 80)).await.map(Either::Left).context(CONTEXT),
@@ -145,30 +148,36 @@ async fn dial_proxy(
             let name = ServerName::try_from(name).context(CONTEXT)?;
             let connector = TlsConnector::from(config().context(CONTEXT)?);
             let stream = dial(&address(proxy, 443)).await.context(CONTEXT)?;
-            let secured = connector
+            let tls_stream = connector
                 .connect(name, stream)
                 .await
                 .map_err(|error| tls::handshake_error(&error))
                 .context(CONTEXT)?;
-            Ok(Either::Right(Box::new(secured)))
+            Ok(Either::Right(Box::new(tls_stream)))
         }
         other => Err(anyhow!("unknown scheme {other:?}").context(CONTEXT)),
     }
 }
 
-async fn socks(address: String, proxy: &Intercept, target: &Target) -> anyhow::Result<TcpStream> {
+async fn connect_socks(
+    address: String,
+    proxy: &Intercept,
+    target: &Target,
+) -> anyhow::Result<TcpStream> {
     let stream = dial(&address).await.with_context(|| format!("socks connect tcp {address}"))?;
     let mut stream = Some(TokioIo::new(stream));
-    let there = tower::service_fn(move |_| {
+    let connector = tower::service_fn(move |_| {
         std::future::ready(stream.take().ok_or(std::io::ErrorKind::NotConnected))
     });
-    let mut way = SocksV5::new(proxy.uri().clone(), there);
+    let mut socks = SocksV5::new(proxy.uri().clone(), connector);
     if let Some((user, password)) = proxy.raw_auth() {
-        way = way.with_auth(user.to_owned(), password.to_owned());
+        socks = socks.with_auth(user.to_owned(), password.to_owned());
     }
-    let wanted = uri(target).context("invalid host")?;
-    let stream =
-        way.call(wanted).await.map_err(|error| anyhow!("socks connect tcp {address}: {error}"))?;
+    let destination = uri(target).context("invalid host")?;
+    let stream = socks
+        .call(destination)
+        .await
+        .map_err(|error| anyhow!("socks connect tcp {address}: {error}"))?;
     Ok(stream.into_inner())
 }
 
@@ -184,11 +193,11 @@ where
         request = request.header(header::PROXY_AUTHORIZATION, authorization);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(anyhow::Error::msg)?;
-    let answer = sender.send_request(request).await.map_err(|error| transport_error(&error))?;
-    if !answer.status().is_success() {
-        bail!(answer.status().canonical_reason().unwrap_or("unknown status code"));
+    let response = sender.send_request(request).await.map_err(|error| transport_error(&error))?;
+    if !response.status().is_success() {
+        bail!(response.status().canonical_reason().unwrap_or("unknown status code"));
     }
-    let stream = hyper::upgrade::on(answer).await.map_err(anyhow::Error::msg)?;
+    let stream = hyper::upgrade::on(response).await.map_err(anyhow::Error::msg)?;
     // The client sends first in TLS, so no bytes from the server have been buffered.
     let stream = stream
         .downcast::<TokioIo<S>>()
@@ -215,46 +224,46 @@ mod tests {
     };
 
     /// Serves one `CONNECT` tunnel and sends the request head to `sender`.
-    async fn lead(
-        near: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    async fn serve_connect(
+        client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         sender: mpsc::Sender<String>,
     ) {
-        let mut near = BufReader::new(near);
+        let mut client = BufReader::new(client);
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
-            assert_ne!(near.read_line(&mut head).await.unwrap(), 0);
+            assert_ne!(client.read_line(&mut head).await.unwrap(), 0);
         }
-        let mut far = TcpStream::connect(head.split(' ').nth(1).unwrap()).await.unwrap();
+        let mut upstream = TcpStream::connect(head.split(' ').nth(1).unwrap()).await.unwrap();
         sender.send(head).await.unwrap();
-        near.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-        let _ = copy_bidirectional(&mut near, &mut far).await;
+        client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        let _ = copy_bidirectional(&mut client, &mut upstream).await;
     }
 
     /// Serves one SOCKS5 tunnel for the user `me` and sends the target address to `sender`.
-    async fn lead_by_socks(mut near: TcpStream, sender: mpsc::Sender<String>) {
+    async fn serve_socks(mut client: TcpStream, sender: mpsc::Sender<String>) {
         let mut received = [0; 32];
-        near.read_exact(&mut received[..3]).await.unwrap();
+        client.read_exact(&mut received[..3]).await.unwrap();
         assert_eq!(
             received[..3],
             [5, 1, 2],
             "the client offers only username/password authentication"
         );
-        near.write_all(&[5, 2]).await.unwrap();
-        near.read_exact(&mut received[..11]).await.unwrap();
+        client.write_all(&[5, 2]).await.unwrap();
+        client.read_exact(&mut received[..11]).await.unwrap();
         assert_eq!(&received[..11], b"\x01\x02me\x06secret");
-        near.write_all(&[1, 0]).await.unwrap();
-        near.read_exact(&mut received[..16]).await.unwrap();
+        client.write_all(&[1, 0]).await.unwrap();
+        client.read_exact(&mut received[..16]).await.unwrap();
         assert_eq!(&received[..14], b"\x05\x01\x00\x03\x09localhost");
         let address = format!("localhost:{}", u16::from_be_bytes([received[14], received[15]]));
-        let mut far = TcpStream::connect(&address).await.unwrap();
+        let mut upstream = TcpStream::connect(&address).await.unwrap();
         sender.send(address).await.unwrap();
-        near.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
-        let _ = copy_bidirectional(&mut near, &mut far).await;
+        client.write_all(&[5, 0, 0, 1, 0, 0, 0, 0, 0, 0]).await.unwrap();
+        let _ = copy_bidirectional(&mut client, &mut upstream).await;
     }
 
     /// Calls a webhook through a proxy with this scheme. Returns the webhook's port and the request
     /// that the proxy received.
-    async fn asked_by(scheme: &str) -> (u16, String) {
+    async fn call_through_proxy(scheme: &str) -> (u16, String) {
         let webhook = Extension::start(&["localhost"], None, |_| async {
             answer_json(200, &json!({"known": true}))
         })
@@ -266,11 +275,11 @@ mod tests {
         let (sender, mut receiver) = mpsc::channel(8);
         let scheme = scheme.to_owned();
         tokio::spawn(async move {
-            let (near, _) = listener.accept().await.unwrap();
+            let (client, _) = listener.accept().await.unwrap();
             match scheme.as_str() {
-                "http" => lead(near, sender).await,
-                "https" => lead(acceptor.accept(near).await.unwrap(), sender).await,
-                _ => lead_by_socks(near, sender).await,
+                "http" => serve_connect(client, sender).await,
+                "https" => serve_connect(acceptor.accept(client).await.unwrap(), sender).await,
+                _ => serve_socks(client, sender).await,
             }
         });
         let config = webhook.client_config("/");
@@ -292,14 +301,14 @@ mod tests {
     #[tokio::test]
     async fn webhook_is_called_through_kubeconfig_proxy_url() {
         for scheme in ["http", "https"] {
-            let (port, head) = asked_by(scheme).await;
+            let (port, head) = call_through_proxy(scheme).await;
             assert!(head.starts_with(&format!("CONNECT localhost:{port} HTTP/1.1\r\n")), "{head}");
             assert!(
                 head.to_lowercase().contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"),
                 "{head}"
             );
         }
-        let (port, address) = asked_by("socks5").await;
+        let (port, address) = call_through_proxy("socks5").await;
         assert_eq!(address, format!("localhost:{port}"));
     }
 
@@ -354,7 +363,7 @@ mod tests {
         assert!(head.contains("proxy-authorization: basic bwu6c2vjcmv0\r\n"), "{head}");
 
         let (sender, mut receiver) = mpsc::channel(1);
-        tokio::spawn(async move { lead_by_socks(proxy.accept().await.unwrap().0, sender).await });
+        tokio::spawn(async move { serve_socks(proxy.accept().await.unwrap().0, sender).await });
         let ((), head) = tokio::join!(call("socks5"), respond_once(&webhook));
         assert!(
             head.starts_with("post /review http/1.1\r\n") && !head.contains("proxy-authorization"),
@@ -374,9 +383,9 @@ mod tests {
     #[test]
     fn environment_proxy_applies_only_to_external_hosts() {
         let environment = parse("proxy.example:3128", "10.0.0.0/8,.inner.example");
-        let is_led = |config: serde_json::Value| {
-            let target = Target::of_client_config(&config).unwrap();
-            of_environment(&environment, &target)
+        let is_proxied = |config: serde_json::Value| {
+            let target = Target::from_client_config(&config).unwrap();
+            from_environment(&environment, &target)
                 .is_some_and(|proxy| *proxy.uri() == "http://proxy.example:3128/")
         };
         for (url, expected) in [
@@ -388,10 +397,10 @@ mod tests {
             ("https://localhost:1", false),
             ("https://127.0.0.2", false),
         ] {
-            assert_eq!(is_led(json!({ "url": url })), expected, "{url}");
+            assert_eq!(is_proxied(json!({ "url": url })), expected, "{url}");
         }
         assert!(
-            !is_led(json!({ "service": { "namespace": "a", "name": "b" } })),
+            !is_proxied(json!({ "service": { "namespace": "a", "name": "b" } })),
             "in-cluster Services bypass the proxy"
         );
     }

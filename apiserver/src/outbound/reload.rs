@@ -75,13 +75,13 @@ mod tests {
 
     #[test]
     fn value_reloads_after_a_minute_and_survives_failed_reload() {
-        let times = AtomicUsize::new(0);
-        let reread = Reloading::new(move || match times.fetch_add(1, Ordering::Relaxed) {
+        let calls = AtomicUsize::new(0);
+        let reloading = Reloading::new(move || match calls.fetch_add(1, Ordering::Relaxed) {
             1 => Err(LoadError::Read(std::io::ErrorKind::NotFound.into())),
             time => Ok(time),
         })
         .unwrap();
         let later = |minutes| Instant::now() + RELOAD_INTERVAL * minutes;
-        assert_eq!([0, 0, 1, 2, 2].map(|minutes| *reread.at(later(minutes))), [0, 0, 0, 2, 2]);
+        assert_eq!([0, 0, 1, 2, 2].map(|minutes| *reloading.at(later(minutes))), [0, 0, 0, 2, 2]);
     }
 }

@@ -21,19 +21,19 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> anyhow::Result
     let name = service["metadata"]["name"].as_str().unwrap_or_default();
 
     let ports = service["spec"]["ports"].as_array().into_iter().flatten();
-    let mut wanted = ports.filter(|known| known["port"].as_u64() == Some(u64::from(port)));
-    let wanted = wanted
+    let mut service_port = ports.filter(|entry| entry["port"].as_u64() == Some(u64::from(port)));
+    let service_port = service_port
         .next()
         .with_context(|| format!("no service port {port} found for service {name:?}"))?;
-    let port_name = wanted["name"].as_str().unwrap_or_default();
-    let mut found = Vec::new();
+    let port_name = service_port["name"].as_str().unwrap_or_default();
+    let mut resolved = Vec::new();
     for slice in slices {
         let ports = slice["ports"].as_array().into_iter().flatten();
         let mut ports =
-            ports.filter(|known| known["name"].as_str().unwrap_or_default() == port_name);
-        let Some(number) = ports
+            ports.filter(|entry| entry["name"].as_str().unwrap_or_default() == port_name);
+        let Some(endpoint_port) = ports
             .next()
-            .and_then(|known| known["port"].as_u64())
+            .and_then(|entry| entry["port"].as_u64())
             .and_then(|port| u16::try_from(port).ok())
         else {
             continue;
@@ -42,20 +42,21 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> anyhow::Result
         for endpoint in endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false) {
             let addresses =
                 endpoint["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
-            found.extend(
+            resolved.extend(
                 addresses
                     .filter_map(|address| address.parse().ok())
-                    .map(|address| SocketAddr::new(address, number)),
+                    .map(|address| SocketAddr::new(address, endpoint_port)),
             );
         }
     }
-    if found.is_empty() {
+    if resolved.is_empty() {
         bail!("no endpoints available for service {name:?}");
     }
-    Ok(found)
+    Ok(resolved)
 }
 
 /// Resolves a target to `IP:PORT` or `HOST:PORT` addresses.
+#[deprecated(note = "addresses=>resolve_addresses")]
 pub async fn addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec<String>> {
     let Some((namespace, name)) = &target.service else {
         return Ok(vec![target.authority()]);
@@ -75,12 +76,13 @@ pub async fn addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec
         let host = service["spec"]["externalName"].as_str().unwrap_or_default();
         return Ok(vec![format!("{host}:{}", target.port)]);
     }
-    let found = endpoints(&service, &slices(storage, namespace, name), target.port)?;
-    Ok(found.iter().map(ToString::to_string).collect())
+    let resolved = endpoints(&service, &slices(storage, namespace, name), target.port)?;
+    Ok(resolved.iter().map(ToString::to_string).collect())
 }
 
 /// The cached EndpointSlices of a Service.
 #[must_use]
+#[deprecated(note = "slices=>endpoint_slices")]
 pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
     let Some((resource, cache)) = registry::of(&ENDPOINT_SLICES)
         .and_then(|slices| Some((slices, storage.caches.of(slices)?)))

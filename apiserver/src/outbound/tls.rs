@@ -22,11 +22,14 @@ use super::ConfigError;
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
     /// Verify against this PEM CA bundle.
+    #[deprecated(note = "Authorities=>CaBundle")]
     Authorities(&'a [u8]),
     /// Verify against the system's root CAs.
+    #[deprecated(note = "Machine=>SystemRoots")]
     Machine,
     /// Any certificate is accepted, as explicitly configured. Handshake signatures are still
     /// checked.
+    #[deprecated(note = "Anyone=>Insecure")]
     Anyone,
 }
 
@@ -50,8 +53,9 @@ pub fn config(
             builder.with_root_certificates(roots)
         }
         Trust::Authorities(pem) => {
-            let known = CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
-            let verifier = Authorities::new(known, provider)?;
+            let bundle_certificates =
+                CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
+            let verifier = CaBundleVerifier::new(bundle_certificates, provider)?;
             builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier))
         }
     };
@@ -82,8 +86,8 @@ pub fn handshake_error(error: &std::io::Error) -> anyhow::Error {
         )) => anyhow!(
             "tls: failed to verify certificate: x509: certificate signed by unknown authority"
         ),
-        Some(rustls::Error::InvalidCertificate(problem)) => {
-            anyhow!("tls: failed to verify certificate: x509: {problem}")
+        Some(rustls::Error::InvalidCertificate(cause)) => {
+            anyhow!("tls: failed to verify certificate: x509: {cause}")
         }
         _ => anyhow!("{error}"),
     }
@@ -92,27 +96,27 @@ pub fn handshake_error(error: &std::io::Error) -> anyhow::Error {
 /// Accepts a certificate that chains to the CA bundle or is itself listed in the bundle. Many
 /// servers present a self-signed CA certificate, which webpki rejects as a server certificate.
 #[derive(Debug)]
-struct Authorities {
-    known: Vec<CertificateDer<'static>>,
-    rules: Arc<WebPkiServerVerifier>,
+struct CaBundleVerifier {
+    bundle_certificates: Vec<CertificateDer<'static>>,
+    webpki: Arc<WebPkiServerVerifier>,
 }
 
-impl Authorities {
+impl CaBundleVerifier {
     /// Skips unparsable certificates, as Kubernetes does, since a bundle may have hundreds. At
     /// least one must be valid.
     fn new(
-        known: Vec<CertificateDer<'static>>,
+        bundle_certificates: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(known.iter().cloned());
-        let rules = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Ok(Self { known, rules: rules.map_err(ConfigError::InvalidCaBundle)? })
+        roots.add_parsable_certificates(bundle_certificates.iter().cloned());
+        let webpki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        Ok(Self { bundle_certificates, webpki: webpki.map_err(ConfigError::InvalidCaBundle)? })
     }
 }
 
 /// Checks the validity period and server name of a directly trusted certificate.
-fn check_own(
+fn check_pinned_certificate(
     certificate: &CertificateDer<'_>,
     name: &ServerName<'_>,
     now: UnixTime,
@@ -131,20 +135,26 @@ fn check_own(
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
-impl ServerCertVerifier for Authorities {
+impl ServerCertVerifier for CaBundleVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        status: &[u8],
+        ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        match self.rules.verify_server_cert(certificate, others, name, status, now) {
-            Err(_) if self.known.iter().any(|known| known == certificate) => {
-                check_own(certificate, name, now).map(|()| ServerCertVerified::assertion())
+        match self.webpki.verify_server_cert(certificate, intermediates, name, ocsp_response, now) {
+            Err(_)
+                if self
+                    .bundle_certificates
+                    .iter()
+                    .any(|bundle_certificates| bundle_certificates == certificate) =>
+            {
+                check_pinned_certificate(certificate, name, now)
+                    .map(|()| ServerCertVerified::assertion())
             }
-            verdict => verdict,
+            result => result,
         }
     }
 
@@ -154,7 +164,7 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.rules.verify_tls12_signature(message, certificate, signature)
+        self.webpki.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -163,11 +173,11 @@ impl ServerCertVerifier for Authorities {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.rules.verify_tls13_signature(message, certificate, signature)
+        self.webpki.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.rules.supported_verify_schemes()
+        self.webpki.supported_verify_schemes()
     }
 }
 
@@ -185,19 +195,19 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(["hook.example.com".to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let own = params.self_signed(&key).unwrap();
+        let self_signed = params.self_signed(&key).unwrap();
         let other = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
         let server = rustls::ServerConfig::builder_with_provider(Arc::new(
             rustls::crypto::ring::default_provider(),
         ));
         let server = server.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
-        let chain = vec![own.der().clone()];
+        let chain = vec![self_signed.der().clone()];
         let acceptor = TlsAcceptor::from(Arc::new(
             server.with_single_cert(chain, PrivateKeyDer::from(key)).unwrap(),
         ));
         for (trusted, name, is_trusted) in [
-            (&own, "hook.example.com", true),
-            (&own, "other.example.com", false),
+            (&self_signed, "hook.example.com", true),
+            (&self_signed, "other.example.com", false),
             (&other, "hook.example.com", false),
         ] {
             // An unparsable certificate in the bundle is ignored.
@@ -207,10 +217,10 @@ mod tests {
             );
             let connector =
                 TlsConnector::from(config(Trust::Authorities(bundle.as_bytes()), None).unwrap());
-            let (ours, theirs) = tokio::io::duplex(1 << 16);
+            let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
             let (connected, _) = tokio::join!(
-                connector.connect(name.try_into().unwrap(), ours),
-                acceptor.accept(theirs)
+                connector.connect(name.try_into().unwrap(), client_stream),
+                acceptor.accept(server_stream)
             );
             assert_eq!(connected.is_ok(), is_trusted, "{name}");
         }

@@ -24,17 +24,21 @@ impl<K, V> Default for TtlCache<K, V> {
 impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
     /// Returns the value unless it has expired.
     pub fn get(&self, key: &K, now: Instant) -> Option<V> {
-        self.0.lock().get(key).filter(|(end, _)| *end > now).map(|(_, answer)| answer.clone())
+        self.0
+            .lock()
+            .get(key)
+            .filter(|(expires_at, _)| *expires_at > now)
+            .map(|(_, value)| value.clone())
     }
 
-    /// Caches a value with the TTL `good_for`, unless the cache is full.
-    pub fn insert(&self, key: K, answer: V, good_for: Duration, now: Instant) {
-        let mut answers = self.0.lock();
-        if answers.len() >= ENTRIES_MAX {
-            answers.retain(|_, (end, _)| *end > now);
+    /// Caches a value with the TTL `ttl`, unless the cache is full.
+    pub fn insert(&self, key: K, value: V, ttl: Duration, now: Instant) {
+        let mut entries = self.0.lock();
+        if entries.len() >= ENTRIES_MAX {
+            entries.retain(|_, (expires_at, _)| *expires_at > now);
         }
-        if answers.len() < ENTRIES_MAX {
-            answers.insert(key, (now + good_for, answer));
+        if entries.len() < ENTRIES_MAX {
+            entries.insert(key, (now + ttl, value));
         }
     }
 }
@@ -45,18 +49,15 @@ mod tests {
 
     #[test]
     fn expired_entries_free_capacity() {
-        let remembered = TtlCache::default();
+        let cache = TtlCache::default();
         let now = Instant::now();
         let minute = Duration::from_secs(60);
-        (0..ENTRIES_MAX).for_each(|key| remembered.insert(key, "early", minute, now));
-        remembered.insert(ENTRIES_MAX, "no room", minute, now);
-        assert_eq!(
-            (remembered.get(&0, now), remembered.get(&ENTRIES_MAX, now)),
-            (Some("early"), None)
-        );
+        (0..ENTRIES_MAX).for_each(|key| cache.insert(key, "early", minute, now));
+        cache.insert(ENTRIES_MAX, "no room", minute, now);
+        assert_eq!((cache.get(&0, now), cache.get(&ENTRIES_MAX, now)), (Some("early"), None));
         let later = now + minute;
-        assert_eq!(remembered.get(&0, later), None);
-        remembered.insert(ENTRIES_MAX, "late", minute, later);
-        assert_eq!(remembered.get(&ENTRIES_MAX, later), Some("late"));
+        assert_eq!(cache.get(&0, later), None);
+        cache.insert(ENTRIES_MAX, "late", minute, later);
+        assert_eq!(cache.get(&ENTRIES_MAX, later), Some("late"));
     }
 }

@@ -26,28 +26,29 @@ pub struct AnnotationResults {
 }
 
 /// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error.
-/// If `ignores` is set, evaluation errors are
+/// If `ignores_failures` is set, evaluation errors are
 /// skipped, but a result other than string or null still fails. Has no side effects.
-pub fn texts(policy: &Value, scope: &Scope<'_>, ignores: bool) -> AnnotationResults {
-    let mut texts = Vec::new();
+#[deprecated(note = "texts=>evaluate_annotations")]
+pub fn texts(policy: &Value, scope: &Scope<'_>, ignores_failures: bool) -> AnnotationResults {
+    let mut entries = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {
         let text = |field: &str| annotation[field].as_str().unwrap_or_default();
         let value = scope.evaluate(text("valueExpression"), &mut Budget::new(Budget::PER_CALL));
-        match value.map(|value| value_of(text("valueExpression"), &value)) {
-            Ok(Ok(value)) => texts.extend(value.map(|value| (text("key").to_owned(), value))),
-            Err(_) if ignores => {}
+        match value.map(|value| annotation_value(text("valueExpression"), &value)) {
+            Ok(Ok(value)) => entries.extend(value.map(|value| (text("key").to_owned(), value))),
+            Err(_) if ignores_failures => {}
             Ok(Err(error)) | Err(error) => {
-                return AnnotationResults { entries: texts, error: Some(error) };
+                return AnnotationResults { entries: entries, error: Some(error) };
             }
         }
     }
-    AnnotationResults { entries: texts, error: None }
+    AnnotationResults { entries: entries, error: None }
 }
 
 impl Annotations {
     /// Adds a policy's annotations, skipping duplicate values.
-    pub fn add(&mut self, policy: &str, texts: Vec<(String, String)>) {
-        for (key, text) in texts {
+    pub fn add(&mut self, policy: &str, entries: Vec<(String, String)>) {
+        for (key, text) in entries {
             let values = self.0.entry(format!("{policy}/{key}")).or_default();
             if !values.contains(&text) {
                 values.push(text);
@@ -64,7 +65,7 @@ impl Annotations {
 }
 
 /// Converts an expression's result to an annotation value; `None` for null or a blank string.
-fn value_of(expression: &str, value: &CelValue) -> anyhow::Result<Option<String>> {
+fn annotation_value(expression: &str, value: &CelValue) -> anyhow::Result<Option<String>> {
     match value {
         CelValue::String(text) => {
             let text = text.trim();
@@ -88,18 +89,18 @@ mod tests {
 
     #[test]
     fn annotation_value_must_be_string_or_null() {
-        let of = |value: Value| {
-            value_of("e", &crate::webhook::conditions::dynamic(&value))
+        let convert = |value: Value| {
+            annotation_value("e", &crate::webhook::conditions::dynamic(&value))
                 .map_err(|error| format!("{error:#}"))
         };
-        assert_eq!(of(json!(" high ")), Ok(Some("high".to_owned())));
-        assert_eq!((of(json!("  ")), of(Value::Null)), (Ok(None), Ok(None)));
+        assert_eq!(convert(json!(" high ")), Ok(Some("high".to_owned())));
+        assert_eq!((convert(json!("  ")), convert(Value::Null)), (Ok(None), Ok(None)));
         assert_eq!(
-            of(json!("é".repeat(VALUE_BYTES_MAX))).map(|text| text.map(|text| text.len())),
+            convert(json!("é".repeat(VALUE_BYTES_MAX))).map(|text| text.map(|text| text.len())),
             Ok(Some(VALUE_BYTES_MAX))
         );
-        let refused = "valueExpression 'e' resulted in unsupported return type: int. Return type \
+        let message = "valueExpression 'e' resulted in unsupported return type: int. Return type \
                        must be either string or null.";
-        assert_eq!(of(json!(1)), Err(refused.to_owned()));
+        assert_eq!(convert(json!(1)), Err(message.to_owned()));
     }
 }

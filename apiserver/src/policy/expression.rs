@@ -19,10 +19,10 @@ pub struct Scope<'a> {
     base: &'a BTreeMap<String, CelValue>,
     params: CelValue,
     expressions: BTreeMap<String, &'a str>,
-    known: RefCell<BTreeMap<String, Result<CelValue, EvalError>>>,
+    evaluated: RefCell<BTreeMap<String, Result<CelValue, EvalError>>>,
     depth: Cell<usize>,
     /// Cost of evaluated variables that has not been charged to an expression's budget yet.
-    owed: Cell<u64>,
+    uncharged_cost: Cell<u64>,
 }
 
 impl<'a> Scope<'a> {
@@ -37,9 +37,9 @@ impl<'a> Scope<'a> {
             base,
             params: conditions::dynamic(params),
             expressions: variables.map(expression).collect(),
-            known: RefCell::default(),
+            evaluated: RefCell::default(),
             depth: Cell::new(0),
-            owed: Cell::new(0),
+            uncharged_cost: Cell::new(0),
         }
     }
 
@@ -50,7 +50,7 @@ impl<'a> Scope<'a> {
     /// Evaluation fails or exceeds the budget. Messages match Kubernetes.
     pub fn evaluate(&self, source: &str, budget: &mut Budget) -> anyhow::Result<CelValue> {
         let value = conditions::evaluate(source, self, budget);
-        budget.spend(self.owed.take()).map_err(|_| anyhow!(conditions::OUT_OF_BUDGET))?;
+        budget.spend(self.uncharged_cost.take()).map_err(|_| anyhow!(conditions::OUT_OF_BUDGET))?;
         value
     }
 }
@@ -63,8 +63,8 @@ impl Variables for Scope<'_> {
         let Some(source) = self.expressions.get(name) else {
             return self.base.get(name).cloned().map(Ok);
         };
-        if let Some(known) = self.known.borrow().get(name) {
-            return Some(known.clone());
+        if let Some(evaluated) = self.evaluated.borrow().get(name) {
+            return Some(evaluated.clone());
         }
         if self.depth.get() >= DEPTH_MAX {
             return Some(Err(EvalError::new(format!("{name} refers to itself"))));
@@ -72,19 +72,21 @@ impl Variables for Scope<'_> {
         self.depth.set(self.depth.get() + 1);
         // Each variable gets its own per-expression cost limit, independent of the expression that
         // first uses it.
-        let mut own = Budget::new(Budget::PER_CALL);
-        let short = name.trim_start_matches("variables.");
+        let mut variable_budget = Budget::new(Budget::PER_CALL);
+        let short_name = name.trim_start_matches("variables.");
         let value = match conditions::compile(source) {
-            Ok(program) => program.evaluate(self, &mut own).map_err(|error| {
-                EvalError::new(format!("composited variable {short:?} fails to evaluate: {error}"))
+            Ok(program) => program.evaluate(self, &mut variable_budget).map_err(|error| {
+                EvalError::new(format!(
+                    "composited variable {short_name:?} fails to evaluate: {error}"
+                ))
             }),
             Err(issues) => Err(EvalError::new(format!(
-                "composited variable {short:?} fails to compile: {issues}"
+                "composited variable {short_name:?} fails to compile: {issues}"
             ))),
         };
-        self.owed.set(self.owed.get().saturating_add(own.spent()));
+        self.uncharged_cost.set(self.uncharged_cost.get().saturating_add(variable_budget.spent()));
         self.depth.set(self.depth.get() - 1);
-        self.known.borrow_mut().insert(name.to_owned(), value.clone());
+        self.evaluated.borrow_mut().insert(name.to_owned(), value.clone());
         Some(value)
     }
 }

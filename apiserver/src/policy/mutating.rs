@@ -19,18 +19,18 @@ use serde_json::Value;
 
 use super::{
     expression::Scope,
-    select::{Bound, candidates, select},
+    select::{BoundPolicy, candidates, select},
 };
 use crate::{
     admission::{Context, Plugin, Request},
     webhook::{
-        Prefilter, authorizer::CelAuthorizer, conditions, from_version, in_version, keep_kind,
-        matching, namespace_of,
+        Prefilter, authorizer::CelAuthorizer, conditions, convert_from_version, convert_to_version,
+        matching, namespace_of, preserve_type_meta,
     },
 };
 
 /// The `TypeMeta` fields.
-const TYPE: [&str; 2] = ["apiVersion", "kind"];
+const TYPE_META_FIELDS: [&str; 2] = ["apiVersion", "kind"];
 
 /// The admission plugin that runs MutatingAdmissionPolicies.
 #[derive(Default)]
@@ -41,27 +41,31 @@ fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
 }
 
 /// Merges an apply configuration into the object, following the schema's list and map types.
-fn applied(resource: &Resource, object: &Value, configuration: &Value) -> anyhow::Result<Value> {
-    let set = |owned: &Owned<'_>| {
+fn merge_apply_configuration(
+    resource: &Resource,
+    object: &Value,
+    configuration: &Value,
+) -> anyhow::Result<Value> {
+    let merge = |owned: &Owned<'_>| {
         managed::mutate(owned, object, configuration).map_err(|error| anyhow!("{error:#}"))
     };
     let merged = match (resource.strategy.custom(), resource.type_()) {
-        (Some(served), _) => served.owned(set),
-        (None, Some(type_)) => set(&Owned::of(type_)),
+        (Some(served), _) => served.owned(merge),
+        (None, Some(type_)) => merge(&Owned::of(type_)),
         (None, None) => Err(anyhow!("the kind has no schema")),
     };
     let mut merged = merged.context("error applying patch")?;
     // An apply configuration cannot change `apiVersion` or `kind`.
-    for field in TYPE {
-        if let Some(own) = object.get(field) {
-            merged[field] = own.clone();
+    for field in TYPE_META_FIELDS {
+        if let Some(value) = object.get(field) {
+            merged[field] = value.clone();
         }
     }
     Ok(merged)
 }
 
 /// Returns the object with one mutation applied. Has no side effects.
-fn mutated(
+fn apply_mutation(
     resource: &Resource,
     object: &Value,
     mutation: &Value,
@@ -75,7 +79,7 @@ fn mutated(
             let configuration = to_json(&configuration)
                 .filter(Value::is_object)
                 .context("the expression did not return an apply configuration")?;
-            applied(resource, object, &configuration)
+            merge_apply_configuration(resource, object, &configuration)
         }
         "JSONPatch" => {
             let patch = scope.evaluate(text(mutation, "/jsonPatch/expression"), &mut budget)?;
@@ -85,17 +89,17 @@ fn mutated(
             // A failed `test` operation is not an error; it leaves the object unchanged.
             let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
-                let (JsonPatchError::Unreadable(why)
-                | JsonPatchError::TooMuch(why)
-                | JsonPatchError::Unfit(why)) = error;
-                anyhow!("JSON Patch: {why}")
+                let (JsonPatchError::Unreadable(detail)
+                | JsonPatchError::TooMuch(detail)
+                | JsonPatchError::Unfit(detail)) = error;
+                anyhow!("JSON Patch: {detail}")
             })
         }
         other => Err(anyhow!("unsupported patch type {other:?}")),
     }
 }
 
-fn denied(request: &Request<'_>, bound: &Bound, error: &anyhow::Error) -> Status {
+fn denial_status(request: &Request<'_>, bound: &BoundPolicy, error: &anyhow::Error) -> Status {
     let policy = bound.policy_name();
     let binding = bound.binding_name();
     let message = format!("policy '{policy}' with binding '{binding}' denied request: {error:#}");
@@ -116,7 +120,7 @@ impl Plugin for MutatingAdmissionPolicy {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        !matching::is_beyond_policies(request)
+        !matching::is_exempt_from_policies(request)
     }
 
     fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
@@ -139,14 +143,14 @@ impl Plugin for MutatingAdmissionPolicy {
             return Ok(());
         }
         let mut hooks = request.hooks(self.name(), object);
-        let rights = CelAuthorizer::of(context);
+        let cel_authorizer = CelAuthorizer::of(context);
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
             if !hooks.should_invoke(&name) {
                 continue;
             }
             let Some(changed) =
-                Box::pin(apply(context, request, &bound, &rights, object, old)).await?
+                Box::pin(apply(context, request, &bound, &cel_authorizer, object, old)).await?
             else {
                 continue;
             };
@@ -167,35 +171,44 @@ impl Plugin for MutatingAdmissionPolicy {
 async fn apply(
     context: &Context,
     request: &Request<'_>,
-    bound: &Bound,
-    rights: &Arc<CelAuthorizer>,
+    bound: &BoundPolicy,
+    cel_authorizer: &Arc<CelAuthorizer>,
     object: &mut Value,
     old: &Value,
 ) -> Result<Option<bool>, Status> {
-    let own = request.resource;
-    let seen = in_version(context, own, bound.matched, object).await?;
-    let old = in_version(context, own, bound.matched, old).await?;
+    let requested = request.resource;
+    let original = convert_to_version(context, requested, bound.matched, object).await?;
+    let old = convert_to_version(context, requested, bound.matched, old).await?;
     let namespace = namespace_of(context, request);
-    let made = || run(request, bound, rights, (&seen, &old), namespace.as_ref());
-    let mut made = match rights.evaluate(context, made).await {
-        Ok(Some(made)) => made,
+    let mutate =
+        || run_mutations(request, bound, cel_authorizer, (&original, &old), namespace.as_ref());
+    let mut mutated_object = match cel_authorizer.evaluate(context, mutate).await {
+        Ok(Some(mutated_object)) => mutated_object,
         Ok(None) => return Ok(None),
-        Err(error) => return Err(denied(request, bound, &error)),
+        Err(error) => return Err(denial_status(request, bound, &error)),
     };
-    keep_kind(&mut made, &seen)?;
-    refuse_unknown_fields(bound.matched, &made, &seen)?;
-    let made = from_version(context, own, bound.matched, made).await?;
-    let changed = made != *object;
-    *object = made;
+    preserve_type_meta(&mut mutated_object, &original)?;
+    reject_unknown_fields(bound.matched, &mutated_object, &original)?;
+    let mutated_object =
+        convert_from_version(context, requested, bound.matched, mutated_object).await?;
+    let changed = mutated_object != *object;
+    *object = mutated_object;
     Ok(Some(changed))
 }
 
 /// Rejects unknown fields that a mutation introduced, regardless of `failurePolicy`.
-fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Result<(), Status> {
+fn reject_unknown_fields(
+    resource: &Resource,
+    mutated_object: &Value,
+    original: &Value,
+) -> Result<(), Status> {
     // Skip the check for a subresource whose kind differs from the resource's kind, such as Scale.
-    let unknown =
-        if seen["kind"] == resource.key.kind { resource.unknown_fields(made) } else { Vec::new() };
-    if unknown.is_empty() || unknown == resource.unknown_fields(seen) {
+    let unknown = if original["kind"] == resource.key.kind {
+        resource.unknown_fields(mutated_object)
+    } else {
+        Vec::new()
+    };
+    if unknown.is_empty() || unknown == resource.unknown_fields(original) {
         return Ok(());
     }
     Err(Status::internal_error(strict_error(&unknown)))
@@ -204,48 +217,55 @@ fn refuse_unknown_fields(resource: &Resource, made: &Value, seen: &Value) -> Res
 /// Runs a policy's mutations and returns the mutated object, or `None` if the policy did not match.
 /// With `failurePolicy: Ignore`, failed mutations are skipped and the others still apply. Has no
 /// side effects.
-fn run(
+fn run_mutations(
     request: &Request<'_>,
-    bound: &Bound,
-    rights: &Arc<CelAuthorizer>,
+    bound: &BoundPolicy,
+    cel_authorizer: &Arc<CelAuthorizer>,
     (object, old): (&Value, &Value),
     namespace: Option<&Value>,
 ) -> anyhow::Result<Option<Value>> {
     let mut current = object.clone();
-    let mut has_say = false;
-    let ignores = bound.ignores_failures();
+    let mut has_matched = false;
+    let ignores_failures = bound.ignores_failures();
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters.as_slice(),
-        Err(_) if ignores => &[],
+        Err(_) if ignores_failures => &[],
         Err(error) => bail!("{error:#}"),
     };
     for params in parameters {
-        let base = conditions::variables(rights, request, bound.matched, &current, old, namespace);
+        let base =
+            conditions::variables(cel_authorizer, request, bound.matched, &current, old, namespace);
         let conditions = &bound.policy["spec"]["matchConditions"];
-        match conditions::all_hold(conditions, &Scope::new(&base, &bound.policy, params)) {
+        match conditions::all_match(conditions, &Scope::new(&base, &bound.policy, params)) {
             Ok(true) => {}
             Ok(false) => continue,
-            Err(_) if ignores => continue,
+            Err(_) if ignores_failures => continue,
             Err(error) => return Err(error),
         }
-        has_say = true;
+        has_matched = true;
         for mutation in bound.policy["spec"]["mutations"].as_array().into_iter().flatten() {
             // Each mutation receives the result of the previous ones.
-            let base =
-                conditions::variables(rights, request, bound.matched, &current, old, namespace);
-            match mutated(
+            let base = conditions::variables(
+                cel_authorizer,
+                request,
+                bound.matched,
+                &current,
+                old,
+                namespace,
+            );
+            match apply_mutation(
                 bound.matched,
                 &current,
                 mutation,
                 &Scope::new(&base, &bound.policy, params),
             ) {
                 Ok(next) => current = next,
-                Err(_) if ignores => {}
+                Err(_) if ignores_failures => {}
                 Err(error) => return Err(error),
             }
         }
     }
-    Ok(has_say.then_some(current))
+    Ok(has_matched.then_some(current))
 }
 
 #[cfg(test)]
@@ -271,7 +291,7 @@ mod tests {
         let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&deployment))]);
         let scope = Scope::new(&base, &Value::Null, &Value::Null);
         let resource = registry::of(&DEPLOYMENTS).unwrap();
-        let changed = mutated(resource, &deployment, &mutation, &scope).unwrap();
+        let changed = apply_mutation(resource, &deployment, &mutation, &scope).unwrap();
         assert_eq!(changed.pointer(pointer), Some(&expected), "{changed}");
     }
 

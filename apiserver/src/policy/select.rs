@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A policy paired with one of its bindings, ready to be evaluated.
-pub struct Bound {
+pub struct BoundPolicy {
     pub policy: Arc<Value>,
     pub binding: Arc<Value>,
     /// The resource, in the API version that the policy's rules matched. Objects are converted to
@@ -29,7 +29,7 @@ pub struct Bound {
     pub parameters: anyhow::Result<Vec<Value>>,
 }
 
-impl Bound {
+impl BoundPolicy {
     #[must_use]
     pub fn policy_name(&self) -> &str {
         meta::name(&self.policy)
@@ -55,11 +55,13 @@ pub async fn select(
     request: &Request<'_>,
     object: &Value,
     old: &Value,
-) -> Vec<Bound> {
+) -> Vec<BoundPolicy> {
     let mut bound = Vec::new();
-    for (policy, binding, matched) in applying(context, kinds, prefilter, request, object, old) {
+    for (policy, binding, matched) in
+        matching_bindings(context, kinds, prefilter, request, object, old)
+    {
         let parameters = Box::pin(parameters(context, &policy, &binding, request)).await;
-        bound.push(Bound { policy, binding, matched, parameters });
+        bound.push(BoundPolicy { policy, binding, matched, parameters });
     }
     bound
 }
@@ -82,7 +84,7 @@ pub fn candidates(
 }
 
 /// Returns the matching policy and binding pairs, each with the matched resource.
-fn applying(
+fn matching_bindings(
     context: &Context,
     (policies, bindings): (&ResourceKey, &ResourceKey),
     prefilter: &Prefilter,
@@ -103,7 +105,7 @@ fn applying(
         };
         let name = meta::name(policy);
         for binding in bindings.iter().filter(|binding| binding["spec"]["policyName"] == name) {
-            if narrows(&matcher, &binding["spec"]["matchResources"], object, old) {
+            if binding_matches(&matcher, &binding["spec"]["matchResources"], object, old) {
                 bound.push((Arc::clone(policy), Arc::clone(binding), matched));
             }
         }
@@ -124,7 +126,7 @@ fn matches(
 }
 
 /// Like [`matches`], for a binding. A binding without resource rules inherits the policy's rules.
-fn narrows(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
+fn binding_matches(matcher: &Matcher<'_>, resources: &Value, object: &Value, old: &Value) -> bool {
     if resources["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty()) {
         return matches(matcher, resources, object, old).is_some();
     }
@@ -160,27 +162,27 @@ async fn parameters(
              '{api_version}, Kind={kind}'"
         )
     })?;
-    let binding_fails = |why: &str| Err(anyhow!("failed to configure binding: {why}"));
+    let binding_error = |detail: &str| Err(anyhow!("failed to configure binding: {detail}"));
     let requested = request.shown_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
-        (false, own) if own.is_empty() => own,
+        (false, configured) if configured.is_empty() => configured,
         (false, _) => {
-            return binding_fails(
+            return binding_error(
                 "paramRef.namespace must not be provided for a cluster-scoped `paramKind`",
             );
         }
-        (true, own) if own.is_empty() && requested.is_empty() => {
-            return binding_fails(
+        (true, configured) if configured.is_empty() && requested.is_empty() => {
+            return binding_error(
                 "cannot use namespaced paramRef in policy binding that matches cluster-scoped \
                  resources",
             );
         }
-        (true, own) if own.is_empty() => requested.to_owned(),
-        (true, own) => own,
+        (true, configured) if configured.is_empty() => requested.to_owned(),
+        (true, configured) => configured,
     };
     let cache = context.storage.caches.of(resource).context("params are not cached")?;
     let name = text(reference, "name");
-    let found: Vec<_> = if name.is_empty() {
+    let objects: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);
         let snapshot = cache.snapshot();
         snapshot
@@ -190,15 +192,15 @@ async fn parameters(
     } else {
         cache.get(&keys::object(resource, &namespace, &name)).into_iter().collect()
     };
-    if found.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
-        return binding_fails(
+    if objects.is_empty() && reference["parameterNotFoundAction"] == "Deny" {
+        return binding_error(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         );
     }
-    match context.storage.convert_all(resource, found).await {
+    match context.storage.convert_all(resource, objects).await {
         Ok(served) => {
             Ok(served.iter().map(|object| resource.to_served(object.encoded.value())).collect())
         }
-        Err(status) => binding_fails(&status.message),
+        Err(status) => binding_error(&status.message),
     }
 }

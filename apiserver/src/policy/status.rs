@@ -19,35 +19,35 @@ use tokio_util::sync::CancellationToken;
 use crate::storage::{KeyClaims, Mutation, Storage};
 
 /// Delay before a failed status update is retried.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reconciles policy statuses until `cancel` is triggered.
 pub async fn run(storage: Storage, cancel: CancellationToken) {
     let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
     let Some(cache) = storage.caches.of(resource) else { return };
     let mut updates = storage.caches.changes_of(&[VALIDATING_ADMISSION_POLICIES]);
-    let mut seen = None;
-    let mut unfinished = false;
+    let mut synced_version = None;
+    let mut needs_retry = false;
     loop {
-        let changes = cache.version();
-        if unfinished || seen != Some(changes) {
-            seen = Some(changes);
-            unfinished = false;
+        let version = cache.version();
+        if needs_retry || synced_version != Some(version) {
+            synced_version = Some(version);
+            needs_retry = false;
             let policies: Vec<Value> =
                 cache.snapshot().values().map(|object| object.encoded.value()).collect();
-            for policy in policies.iter().filter(|policy| is_due(policy)) {
+            for policy in policies.iter().filter(|policy| is_outdated(policy)) {
                 if let Err(status) = update_status(&storage, resource, policy).await {
                     tracing::debug!(
                         policy = meta::name(policy),
                         %status,
                         "cannot update the status of a policy",
                     );
-                    unfinished |= status.code != 404;
+                    needs_retry |= status.code != 404;
                 }
             }
         }
         if cancel
-            .run_until_cancelled(updates.changed_or_retry(unfinished.then_some(RETRY)))
+            .run_until_cancelled(updates.changed_or_retry(needs_retry.then_some(RETRY_DELAY)))
             .await
             .is_none()
         {
@@ -57,7 +57,7 @@ pub async fn run(storage: Storage, cancel: CancellationToken) {
 }
 
 /// Whether a policy has changed since its status was written.
-fn is_due(policy: &Value) -> bool {
+fn is_outdated(policy: &Value) -> bool {
     policy["status"]["observedGeneration"].as_i64().unwrap_or_default() < meta::generation(policy)
 }
 
@@ -69,10 +69,10 @@ async fn update_status(
     let table = storage.caches.custom.table();
     let served = registry::with_custom(&table.resources);
     let change = |mut current: Value| {
-        if is_due(&current) {
-            let found = typecheck::status(&current, &served);
+        if is_outdated(&current) {
+            let checked = typecheck::status(&current, &served);
             for field in ["observedGeneration", "typeChecking"] {
-                current["status"][field] = found[field].clone();
+                current["status"][field] = checked[field].clone();
             }
         }
         Ok(Mutation::Store(current, KeyClaims::default()))

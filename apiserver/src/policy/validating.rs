@@ -15,18 +15,19 @@ use serde_json::{Value, json};
 use super::{
     annotations::{self, AnnotationResults, Annotations},
     expression::Scope,
-    select::{Bound, candidates, select},
+    select::{BoundPolicy, candidates, select},
 };
 use crate::{
     admission::{Context, Plugin, Request},
     metrics::admission::observe_policy,
     webhook::{
-        Prefilter, authorizer::CelAuthorizer, conditions, in_version, matching, namespace_of,
+        Prefilter, authorizer::CelAuthorizer, conditions, convert_to_version, matching,
+        namespace_of,
     },
 };
 
 /// Key of the audit annotation that records a failed validation.
-const AUDIT: &str = "validation.policy.admission.k8s.io/validation_failure";
+const VALIDATION_FAILURE_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
 
 /// The admission plugin that enforces validating policies.
 #[derive(Default)]
@@ -34,13 +35,13 @@ pub struct ValidatingAdmissionPolicy(Prefilter);
 
 /// A failed validation.
 #[derive(Debug, PartialEq, Eq)]
-struct Refusal {
+struct Denial {
     message: String,
     reason: String,
     expression_index: usize,
 }
 
-impl Refusal {
+impl Denial {
     /// A denial caused by an evaluation or configuration error.
     fn from_error(error: &anyhow::Error) -> Self {
         Self { message: format!("{error:#}"), reason: "Invalid".to_owned(), expression_index: 0 }
@@ -49,8 +50,8 @@ impl Refusal {
 
 /// The result of evaluating a policy against an object.
 #[derive(Default)]
-struct Verdict {
-    refusals: Vec<Refusal>,
+struct Evaluation {
+    denials: Vec<Denial>,
     annotations: AnnotationResults,
 }
 
@@ -59,19 +60,22 @@ fn evaluate_policy(
     policy: &Value,
     base: &BTreeMap<String, CelValue>,
     params: &Value,
-    ignores: bool,
-) -> Verdict {
+    ignores_failures: bool,
+) -> Evaluation {
     let scope = Scope::new(base, policy, params);
-    match conditions::all_hold(&policy["spec"]["matchConditions"], &scope) {
+    match conditions::all_match(&policy["spec"]["matchConditions"], &scope) {
         Ok(true) => {}
-        Err(error) if !ignores => {
-            return Verdict { refusals: vec![Refusal::from_error(&error)], ..Verdict::default() };
+        Err(error) if !ignores_failures => {
+            return Evaluation {
+                denials: vec![Denial::from_error(&error)],
+                ..Evaluation::default()
+            };
         }
-        Ok(false) | Err(_) => return Verdict::default(),
+        Ok(false) | Err(_) => return Evaluation::default(),
     }
-    let refusals = evaluate_validations(policy, &scope, ignores);
-    let annotations = annotations::texts(policy, &scope, ignores);
-    Verdict { refusals, annotations }
+    let denials = evaluate_validations(policy, &scope, ignores_failures);
+    let annotations = annotations::texts(policy, &scope, ignores_failures);
+    Evaluation { denials, annotations }
 }
 
 fn text<'a>(value: &'a Value, field: &str) -> &'a str {
@@ -79,9 +83,9 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
 }
 
 /// Evaluates a policy's validations and returns the failures. Has no side effects.
-fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec<Refusal> {
+fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores_failures: bool) -> Vec<Denial> {
     let mut budget = Budget::new(Budget::PER_OBJECT);
-    let mut refusals = Vec::new();
+    let mut denials = Vec::new();
     for (index, validation) in
         policy["spec"]["validations"].as_array().into_iter().flatten().enumerate()
     {
@@ -89,27 +93,27 @@ fn evaluate_validations(policy: &Value, scope: &Scope<'_>, ignores: bool) -> Vec
         let (message, reason) = match scope.evaluate(expression, &mut budget) {
             Ok(CelValue::Bool(true)) => continue,
             Ok(_) => (
-                failed_message(validation, expression, scope, &mut budget),
+                failure_message(validation, expression, scope, &mut budget),
                 text(validation, "reason").to_owned(),
             ),
-            Err(_) if ignores => continue,
+            Err(_) if ignores_failures => continue,
             Err(error) => (format!("{error:#}"), String::new()),
         };
         let reason = if reason.is_empty() { "Invalid".to_owned() } else { reason };
-        refusals.push(Refusal { message, reason, expression_index: index });
+        denials.push(Denial { message, reason, expression_index: index });
     }
-    refusals
+    denials
 }
 
-fn failed_message(
+fn failure_message(
     validation: &Value,
     expression: &str,
     scope: &Scope<'_>,
     budget: &mut Budget,
 ) -> String {
-    let made = text(validation, "messageExpression");
-    if !made.is_empty()
-        && let Ok(CelValue::String(message)) = scope.evaluate(made, budget)
+    let message_expression = text(validation, "messageExpression");
+    if !message_expression.is_empty()
+        && let Ok(CelValue::String(message)) = scope.evaluate(message_expression, budget)
         && let Some(message) = sanitize_message(&message)
     {
         return message;
@@ -130,10 +134,10 @@ fn code(reason: &str) -> u16 {
 }
 
 /// Builds the denial, with the same message as kube-apiserver.
-fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
+fn denial_status(request: &Request<'_>, bound: &BoundPolicy, denial: &Denial) -> Status {
     // A policy configuration error is not attributed to a binding.
-    let is_policys = refusal.message.starts_with("failed to configure policy: ");
-    let binding = if is_policys {
+    let is_policy_error = denial.message.starts_with("failed to configure policy: ");
+    let binding = if is_policy_error {
         String::new()
     } else {
         format!(" with binding '{}'", bound.binding_name())
@@ -141,16 +145,16 @@ fn denied(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Status {
     let message = format!(
         "ValidatingAdmissionPolicy '{}'{binding} denied request: {}",
         bound.policy_name(),
-        refusal.message
+        denial.message
     );
     let mut status = request.forbidden(&message).with_cause("", message, "");
-    status.reason.clone_from(&refusal.reason);
-    status.code = code(&refusal.reason);
+    status.reason.clone_from(&denial.reason);
+    status.code = code(&denial.reason);
     status
 }
 
 /// Applies the binding's `validationActions` to a failed validation.
-fn enforce(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Result<(), Status> {
+fn enforce(request: &Request<'_>, bound: &BoundPolicy, denial: &Denial) -> Result<(), Status> {
     let actions: Vec<&str> = bound.binding["spec"]["validationActions"]
         .as_array()
         .into_iter()
@@ -159,23 +163,23 @@ fn enforce(request: &Request<'_>, bound: &Bound, refusal: &Refusal) -> Result<()
         .collect();
     if actions.contains(&"Audit") {
         let entry = json!([{
-            "message": refusal.message,
+            "message": denial.message,
             "policy": bound.policy_name(),
             "binding": bound.binding_name(),
-            "expressionIndex": refusal.expression_index,
+            "expressionIndex": denial.expression_index,
             "validationActions": actions,
         }]);
-        request.annotate(AUDIT, entry.to_string());
+        request.annotate(VALIDATION_FAILURE_ANNOTATION, entry.to_string());
     }
     if actions.contains(&"Warn") {
         request.warn(format!(
             "Validation failed for ValidatingAdmissionPolicy '{}' with binding '{}': {}",
             bound.policy_name(),
             bound.binding_name(),
-            refusal.message
+            denial.message
         ));
     }
-    if actions.contains(&"Deny") { Err(denied(request, bound, refusal)) } else { Ok(()) }
+    if actions.contains(&"Deny") { Err(denial_status(request, bound, denial)) } else { Ok(()) }
 }
 
 #[async_trait]
@@ -185,7 +189,7 @@ impl Plugin for ValidatingAdmissionPolicy {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        !matching::is_beyond_policies(request)
+        !matching::is_exempt_from_policies(request)
     }
 
     fn needs_pod_spec(&self, context: &Context, request: &Request<'_>) -> bool {
@@ -200,26 +204,26 @@ impl Plugin for ValidatingAdmissionPolicy {
         old: &Value,
     ) -> Result<(), Status> {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
-        let mut allowed = Ok(());
+        let mut outcome = Ok(());
         let mut annotations = Annotations::default();
-        let rights = CelAuthorizer::of(context);
+        let cel_authorizer = CelAuthorizer::of(context);
         // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
-            let began = Instant::now();
-            let answer = Box::pin(evaluate_binding(
+            let started_at = Instant::now();
+            let result = Box::pin(evaluate_binding(
                 context,
                 request,
                 &bound,
-                &rights,
+                &cel_authorizer,
                 (object, old),
                 &mut annotations,
             ))
             .await;
-            observe_policy(bound.policy_name(), bound.binding_name(), answer.is_err(), began);
-            allowed = allowed.and(answer);
+            observe_policy(bound.policy_name(), bound.binding_name(), result.is_err(), started_at);
+            outcome = outcome.and(result);
         }
         annotations.publish(request);
-        allowed
+        outcome
     }
 }
 
@@ -227,40 +231,46 @@ impl Plugin for ValidatingAdmissionPolicy {
 async fn evaluate_binding(
     context: &Context,
     request: &Request<'_>,
-    bound: &Bound,
-    rights: &Arc<CelAuthorizer>,
+    bound: &BoundPolicy,
+    cel_authorizer: &Arc<CelAuthorizer>,
     (object, old): (&Value, &Value),
     annotations: &mut Annotations,
 ) -> Result<(), Status> {
-    let object = in_version(context, request.resource, bound.matched, object).await?;
-    let old = in_version(context, request.resource, bound.matched, old).await?;
-    let ignores = bound.ignores_failures();
+    let object = convert_to_version(context, request.resource, bound.matched, object).await?;
+    let old = convert_to_version(context, request.resource, bound.matched, old).await?;
+    let ignores_failures = bound.ignores_failures();
     let parameters = match &bound.parameters {
         Ok(parameters) => parameters,
-        Err(_) if ignores => return Ok(()),
+        Err(_) if ignores_failures => return Ok(()),
         // Denied regardless of the binding's `validationActions`.
-        Err(error) => return Err(denied(request, bound, &Refusal::from_error(error))),
+        Err(error) => return Err(denial_status(request, bound, &Denial::from_error(error))),
     };
     let namespace = namespace_of(context, request);
-    let base =
-        conditions::variables(rights, request, bound.matched, &object, &old, namespace.as_ref());
+    let base = conditions::variables(
+        cel_authorizer,
+        request,
+        bound.matched,
+        &object,
+        &old,
+        namespace.as_ref(),
+    );
     // Return the first denial, but still emit all warnings and audit annotations.
-    let mut allowed = Ok(());
+    let mut outcome = Ok(());
     for params in parameters {
-        let verdict = rights
-            .evaluate(context, || evaluate_policy(&bound.policy, &base, params, ignores))
+        let evaluation = cel_authorizer
+            .evaluate(context, || evaluate_policy(&bound.policy, &base, params, ignores_failures))
             .await;
-        for refusal in &verdict.refusals {
-            allowed = allowed.and(enforce(request, bound, refusal));
+        for denial in &evaluation.denials {
+            outcome = outcome.and(enforce(request, bound, denial));
         }
-        annotations.add(bound.policy_name(), verdict.annotations.entries);
+        annotations.add(bound.policy_name(), evaluation.annotations.entries);
         // A failed audit annotation denies the request regardless of the binding's
         // `validationActions`.
-        if let Some(error) = verdict.annotations.error {
-            allowed = allowed.and(Err(denied(request, bound, &Refusal::from_error(&error))));
+        if let Some(error) = evaluation.annotations.error {
+            outcome = outcome.and(Err(denial_status(request, bound, &Denial::from_error(&error))));
         }
     }
-    allowed
+    outcome
 }
 
 #[cfg(test)]
@@ -268,16 +278,19 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn check(validation: Value, ignores: bool, expected: &[&str]) {
+    fn check(validation: Value, ignores_failures: bool, expected: &[&str]) {
         let policy = json!({"spec": {"validations": [validation]}});
         let base = BTreeMap::from([(
             "object".to_owned(),
             conditions::dynamic(&json!({"spec": {"replicas": 1}})),
         )]);
-        let refusals =
-            evaluate_validations(&policy, &Scope::new(&base, &policy, &Value::Null), ignores);
+        let denials = evaluate_validations(
+            &policy,
+            &Scope::new(&base, &policy, &Value::Null),
+            ignores_failures,
+        );
         assert_eq!(
-            refusals.iter().map(|refusal| refusal.message.as_str()).collect::<Vec<_>>(),
+            denials.iter().map(|denial| denial.message.as_str()).collect::<Vec<_>>(),
             expected
         );
     }
@@ -319,7 +332,7 @@ mod tests {
     #[test]
     fn message_expression_result_is_ignored_if_multiline_or_too_long() {
         let longest = "x".repeat(5 * 1024);
-        for (made, expected) in [
+        for (message_expression, expected) in [
             (format!("{longest}\\n"), longest.as_str()),
             (format!("{longest}x"), "no"),
             ("a\\nb".into(), "no"),
@@ -328,7 +341,7 @@ mod tests {
                 json!({
                     "expression": "false",
                     "message": "no",
-                    "messageExpression": format!("'{made}'"),
+                    "messageExpression": format!("'{message_expression}'"),
                 }),
                 false,
                 &[expected],

@@ -13,7 +13,7 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-use super::{passthrough::Outgoing, target::Target};
+use super::{passthrough::RequestBody, target::Target};
 use crate::{
     outbound::{
         ConfigError,
@@ -24,15 +24,15 @@ use crate::{
 };
 
 /// Timeout applied separately to the TCP connect and to the TLS handshake.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sends a request and returns once the response headers arrive.
 pub async fn send(
     server: &ApiServer,
     target: &Target,
-    request: Request<Outgoing>,
+    request: Request<RequestBody>,
 ) -> anyhow::Result<Response<Incoming>> {
-    let stream = within(&target.host, target.port, async {
+    let stream = with_dial_timeout(&target.host, target.port, async {
         let stream = TcpStream::connect((target.host.as_str(), target.port))
             .await
             .map_err(anyhow::Error::msg)?;
@@ -41,30 +41,33 @@ pub async fn send(
     })
     .await?;
     let connector = match (target.tls, target.kubelet, &server.options.kubelet) {
-        (false, ..) => return over(stream, request).await,
+        (false, ..) => return send_over(stream, request).await,
         (true, true, Some(kubelet)) => kubelet.connector(),
         _ => UNVERIFIED_CONNECTOR.clone()?,
     };
     let name = ServerName::try_from(target.host.clone()).map_err(anyhow::Error::msg)?;
-    let stream = within(&target.host, target.port, async {
+    let stream = with_dial_timeout(&target.host, target.port, async {
         connector.connect(name, stream).await.map_err(anyhow::Error::msg)
     })
     .await?;
-    over(stream, request).await
+    send_over(stream, request).await
 }
 
-async fn within<T>(
+async fn with_dial_timeout<T>(
     host: &str,
     port: u16,
-    work: impl Future<Output = anyhow::Result<T>>,
+    step: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
-    let done = tokio::time::timeout(CONNECT_DEADLINE, work)
+    let result = tokio::time::timeout(CONNECT_TIMEOUT, step)
         .await
         .unwrap_or_else(|_| Err(anyhow!("i/o timeout")));
-    done.with_context(|| format!("dial tcp {host}:{port}"))
+    result.with_context(|| format!("dial tcp {host}:{port}"))
 }
 
-async fn over<S>(stream: S, request: Request<Outgoing>) -> anyhow::Result<Response<Incoming>>
+async fn send_over<S>(
+    stream: S,
+    request: Request<RequestBody>,
+) -> anyhow::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

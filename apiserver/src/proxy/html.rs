@@ -4,7 +4,7 @@
 //! byte outside a link's value unchanged.
 
 /// Attributes that hold a link, by tag.
-const LINKS: [(&str, &[&str]); 24] = [
+const LINK_ATTRIBUTES: [(&str, &[&str]); 24] = [
     ("a", &["href"]),
     ("applet", &["codebase"]),
     ("area", &["href"]),
@@ -39,9 +39,9 @@ pub fn rewrite(page: &[u8], rewrite: impl Fn(&str) -> String) -> Vec<u8> {
         out.extend_from_slice(&rest[..open]);
         rest = &rest[open..];
         let length = if rest.starts_with(b"<!--") {
-            find(rest, b"-->").map_or(rest.len(), |at| at + 3)
+            find(rest, b"-->").map_or(rest.len(), |position| position + 3)
         } else {
-            tag(rest, &rewrite, &mut out)
+            rewrite_tag(rest, &rewrite, &mut out)
         };
         if rest.starts_with(b"<!--") {
             out.extend_from_slice(&rest[..length]);
@@ -52,58 +52,66 @@ pub fn rewrite(page: &[u8], rewrite: impl Fn(&str) -> String) -> Vec<u8> {
     out
 }
 
-fn find(text: &[u8], wanted: &[u8]) -> Option<usize> {
-    text.windows(wanted.len()).position(|window| window == wanted)
+fn find(text: &[u8], needle: &[u8]) -> Option<usize> {
+    text.windows(needle.len()).position(|window| window == needle)
 }
 
-fn run(text: &[u8], within: impl Fn(u8) -> bool) -> usize {
-    text.iter().position(|byte| !within(*byte)).unwrap_or(text.len())
+fn prefix_length(text: &[u8], predicate: impl Fn(u8) -> bool) -> usize {
+    text.iter().position(|byte| !predicate(*byte)).unwrap_or(text.len())
 }
 
 /// Writes one tag, starting at `<`, and returns the number of input bytes consumed.
-fn tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>) -> usize {
-    let name_length = run(&text[1..], |byte| byte.is_ascii_alphanumeric());
+fn rewrite_tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>) -> usize {
+    let name_length = prefix_length(&text[1..], |byte| byte.is_ascii_alphanumeric());
     let name = String::from_utf8_lossy(&text[1..=name_length]).to_ascii_lowercase();
-    let mut at = 1 + name_length;
-    out.extend_from_slice(&text[..at]);
-    let Some((_, wanted)) = LINKS.iter().find(|(known, _)| *known == name) else { return at };
+    let mut position = 1 + name_length;
+    out.extend_from_slice(&text[..position]);
+    let Some((_, link_attributes)) = LINK_ATTRIBUTES.iter().find(|(tag_name, _)| *tag_name == name)
+    else {
+        return position;
+    };
     loop {
-        let gap = run(&text[at..], |byte| byte.is_ascii_whitespace() || byte == b'/');
-        out.extend_from_slice(&text[at..at + gap]);
-        at += gap;
-        let length = run(&text[at..], |byte| {
+        let gap =
+            prefix_length(&text[position..], |byte| byte.is_ascii_whitespace() || byte == b'/');
+        out.extend_from_slice(&text[position..position + gap]);
+        position += gap;
+        let length = prefix_length(&text[position..], |byte| {
             !byte.is_ascii_whitespace() && !matches!(byte, b'=' | b'>' | b'/')
         });
         if length == 0 {
-            return at;
+            return position;
         }
-        let attribute = String::from_utf8_lossy(&text[at..at + length]).to_ascii_lowercase();
-        out.extend_from_slice(&text[at..at + length]);
-        at += length;
-        let equals = run(&text[at..], |byte| byte.is_ascii_whitespace() || byte == b'=');
-        if !text[at..at + equals].contains(&b'=') {
+        let attribute =
+            String::from_utf8_lossy(&text[position..position + length]).to_ascii_lowercase();
+        out.extend_from_slice(&text[position..position + length]);
+        position += length;
+        let equals =
+            prefix_length(&text[position..], |byte| byte.is_ascii_whitespace() || byte == b'=');
+        if !text[position..position + equals].contains(&b'=') {
             continue;
         }
-        out.extend_from_slice(&text[at..at + equals]);
-        at += equals;
-        let quote = text.get(at).copied().filter(|byte| matches!(byte, b'"' | b'\''));
-        let start = at + usize::from(quote.is_some());
+        out.extend_from_slice(&text[position..position + equals]);
+        position += equals;
+        let quote = text.get(position).copied().filter(|byte| matches!(byte, b'"' | b'\''));
+        let start = position + usize::from(quote.is_some());
         let length = match quote {
-            Some(quote) => run(&text[start..], |byte| byte != quote),
-            None => run(&text[start..], |byte| !byte.is_ascii_whitespace() && byte != b'>'),
+            Some(quote) => prefix_length(&text[start..], |byte| byte != quote),
+            None => {
+                prefix_length(&text[start..], |byte| !byte.is_ascii_whitespace() && byte != b'>')
+            }
         };
         let value = &text[start..start + length];
         out.extend(quote);
         match std::str::from_utf8(value) {
-            Ok(link) if wanted.contains(&attribute.as_str()) => {
+            Ok(link) if link_attributes.contains(&attribute.as_str()) => {
                 out.extend_from_slice(rewrite(link).as_bytes())
             }
             _ => out.extend_from_slice(value),
         }
-        at = start + length;
-        if let Some(quote) = quote.filter(|_| at < text.len()) {
+        position = start + length;
+        if let Some(quote) = quote.filter(|_| position < text.len()) {
             out.push(quote);
-            at += 1;
+            position += 1;
         }
     }
 }
@@ -115,9 +123,9 @@ mod tests {
 
     use super::*;
 
-    fn check(page: &str, wanted: &str) {
-        let found = rewrite(page.as_bytes(), |link| format!("P{link}"));
-        assert_eq!(String::from_utf8(found).unwrap(), wanted);
+    fn check(page: &str, expected: &str) {
+        let actual = rewrite(page.as_bytes(), |link| format!("P{link}"));
+        assert_eq!(String::from_utf8(actual).unwrap(), expected);
     }
 
     #[test]

@@ -24,7 +24,7 @@ use kontiki_api::{
     status::Status,
 };
 
-use self::rewrite::Page;
+use self::rewrite::LinkRewriter;
 use crate::{
     request::RequestInfo,
     response::{self, Body},
@@ -42,7 +42,7 @@ const METHODS: [Method; 7] = [
     Method::OPTIONS,
 ];
 /// CORS headers stripped from backend responses: only the API server sets the CORS policy.
-const CROSS_ORIGIN: [&str; 6] = [
+const CORS_HEADERS: [&str; 6] = [
     "access-control-allow-credentials",
     "access-control-allow-headers",
     "access-control-allow-methods",
@@ -61,11 +61,13 @@ pub fn is_proxied(info: &RequestInfo) -> bool {
 
 /// Returns the part of the path after `proxy`.
 #[must_use]
+#[deprecated(note = "path_behind=>backend_path")]
 pub fn path_behind(path: &str) -> &str {
     rewrite::split(path).map_or("", |path| path.rest)
 }
 
 /// Handles a request for the `proxy` subresource.
+#[deprecated(note = "answer=>serve")]
 pub async fn answer(
     server: &ApiServer,
     call: &Call,
@@ -89,24 +91,24 @@ pub async fn answer(
     {
         return redirect(&info.path, &info.raw_query);
     }
-    let page = Page::new(call, path.prefix, &target);
-    let mut request = passthrough::outgoing(call, path.rest, upgrade.is_some())?;
+    let rewriter = LinkRewriter::new(call, path.prefix, &target);
+    let mut request = passthrough::backend_request(call, path.rest, upgrade.is_some())?;
     if upgrade.is_none() {
-        page.announce(request.headers_mut(), path.rest);
+        rewriter.set_forwarded_headers(request.headers_mut(), path.rest);
     }
     let unreachable = |error: anyhow::Error| {
         Status::service_unavailable(format!("error trying to reach service: {error:#}"))
     };
-    let found = connect::send(server, &target, request).await.map_err(unreachable)?;
+    let backend_response = connect::send(server, &target, request).await.map_err(unreachable)?;
     match upgrade {
-        Some(near) if found.status() == StatusCode::SWITCHING_PROTOCOLS => {
-            Ok(passthrough::switch(call, near, found))
+        Some(client_upgrade) if backend_response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+            Ok(passthrough::switch_protocols(call, client_upgrade, backend_response))
         }
-        Some(_) if found.status().as_u16() < 400 => {
-            let code = found.status().as_u16();
+        Some(_) if backend_response.status().as_u16() < 400 => {
+            let code = backend_response.status().as_u16();
             Err(Status::internal_error(format!("invalid upgrade response: status code {code}")))
         }
-        _ => incoming(found, &page).await,
+        _ => convert_response(backend_response, &rewriter).await,
     }
 }
 
@@ -115,24 +117,27 @@ fn redirect(path: &str, query: &str) -> Result<Response<Body>, Status> {
     let location = if query.is_empty() { format!("{path}/") } else { format!("{path}/?{query}") };
     let location =
         HeaderValue::from_str(&location).map_err(|error| Status::bad_request(error.to_string()))?;
-    let mut answer = Response::new(response::full(Bytes::new()));
-    *answer.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    answer.headers_mut().insert(header::LOCATION, location);
-    Ok(answer)
+    let mut response = Response::new(response::full(Bytes::new()));
+    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    response.headers_mut().insert(header::LOCATION, location);
+    Ok(response)
 }
 
 /// Converts the backend's response for the client: filters headers and rewrites links.
-async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Body>, Status> {
-    let (mut head, body) = found.into_parts();
-    passthrough::clean(&mut head.headers);
-    for name in CROSS_ORIGIN {
+async fn convert_response(
+    backend_response: Response<Incoming>,
+    rewriter: &LinkRewriter,
+) -> Result<Response<Body>, Status> {
+    let (mut head, body) = backend_response.into_parts();
+    passthrough::remove_hop_by_hop_headers(&mut head.headers);
+    for name in CORS_HEADERS {
         head.headers.remove(name);
     }
     if let Some(location) = head.headers.get(header::LOCATION) {
         let location = location
             .to_str()
             .map_err(|_| Status::internal_error("error trying to parse Location header"))?;
-        if let Ok(location) = HeaderValue::from_str(&page.link(location)) {
+        if let Ok(location) = HeaderValue::from_str(&rewriter.link(location)) {
             head.headers.insert(header::LOCATION, location);
         }
         return Ok(Response::from_parts(head, passthrough::body(body)));
@@ -140,15 +145,15 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
     if !is_plain_html(&head.headers) {
         return Ok(Response::from_parts(head, passthrough::body(body)));
     }
-    let (read, rest) =
+    let (buffered, rest) =
         read_page(body).await.map_err(|error| Status::internal_error(error.to_string()))?;
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match rest {
-        None => response::full(Bytes::from(html::rewrite(&read, |link| page.link(link)))),
+        None => response::full(Bytes::from(html::rewrite(&buffered, |link| rewriter.link(link)))),
         Some(rest) => {
-            let all = futures::stream::once(async { Ok(http_body::Frame::data(read)) })
+            let frames = futures::stream::once(async { Ok(http_body::Frame::data(buffered)) })
                 .chain(http_body_util::BodyStream::new(passthrough::body(rest)));
-            http_body_util::StreamBody::new(all).boxed_unsync()
+            http_body_util::StreamBody::new(frames).boxed_unsync()
         }
     };
     Ok(Response::from_parts(head, body))
@@ -156,22 +161,22 @@ async fn incoming(found: Response<Incoming>, page: &Page) -> Result<Response<Bod
 
 fn is_plain_html(headers: &HeaderMap) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    let media = text(header::CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
-    media == "text/html" && text(header::CONTENT_ENCODING).is_empty()
+    let media_type = text(header::CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
+    media_type == "text/html" && text(header::CONTENT_ENCODING).is_empty()
 }
 
 /// Buffers a page. Also returns the unread remainder if the body exceeds `PAGE_BYTES_MAX`.
 async fn read_page(mut body: Incoming) -> Result<(Bytes, Option<Incoming>), hyper::Error> {
-    let mut read = Vec::new();
+    let mut buffered = Vec::new();
     while let Some(frame) = body.frame().await {
         if let Some(data) = frame?.data_ref() {
-            read.extend_from_slice(data);
+            buffered.extend_from_slice(data);
         }
-        if read.len() > PAGE_BYTES_MAX {
-            return Ok((Bytes::from(read), Some(body)));
+        if buffered.len() > PAGE_BYTES_MAX {
+            return Ok((Bytes::from(buffered), Some(body)));
         }
     }
-    Ok((Bytes::from(read), None))
+    Ok((Bytes::from(buffered), None))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const HOP_BY_HOP: [&str; 8] = [
     "transfer-encoding",
 ];
 /// The body of a request to the backend.
-pub type Outgoing = UnsyncBoxBody<Bytes, BodyError>;
+pub type RequestBody = UnsyncBoxBody<Bytes, BodyError>;
 
 /// Whether the request is a connection upgrade.
 pub fn is_upgrade(headers: &HeaderMap) -> bool {
@@ -38,7 +38,11 @@ pub fn is_upgrade(headers: &HeaderMap) -> bool {
 }
 
 /// Builds the request to send to the backend.
-pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outgoing>, Status> {
+pub fn backend_request(
+    call: &Call,
+    path: &str,
+    upgrading: bool,
+) -> Result<Request<RequestBody>, Status> {
     let info = &call.info;
     let path = if path.is_empty() { "/" } else { path };
     let text = if info.raw_query.is_empty() {
@@ -52,7 +56,7 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
         Some(body) if !upgrading => {
             body.map_err(|error| Box::new(error) as BodyError).boxed_unsync()
         }
-        _ if call.body.is_empty() => nothing(),
+        _ if call.body.is_empty() => empty_body(),
         _ => Full::new(call.body.clone()).map_err(|never| match never {}).boxed_unsync(),
     };
     // The response cannot end an upload while the client does not read it.
@@ -63,13 +67,15 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
     let mut request = Request::new(body);
     *request.method_mut() = info.method.clone();
     *request.uri_mut() = uri;
-    let named = connection_headers(&call.headers);
+    let connection_specific = connection_headers(&call.headers);
     for (name, value) in &call.headers {
-        let hop = HOP_BY_HOP.contains(&name.as_str()) || named.contains(name);
+        let is_hop_by_hop =
+            HOP_BY_HOP.contains(&name.as_str()) || connection_specific.contains(name);
         // Strip the caller's credentials, so that the backend cannot reuse them.
-        let secret = *name == header::AUTHORIZATION || name.as_str().starts_with("impersonate-");
+        let is_credential =
+            *name == header::AUTHORIZATION || name.as_str().starts_with("impersonate-");
         let upgrade = upgrading && (*name == header::CONNECTION || *name == header::UPGRADE);
-        if upgrade || (!hop && !secret && *name != header::UPGRADE) {
+        if upgrade || (!is_hop_by_hop && !is_credential && *name != header::UPGRADE) {
             request.headers_mut().append(name.clone(), value.clone());
         }
     }
@@ -80,10 +86,10 @@ pub fn outgoing(call: &Call, path: &str, upgrading: bool) -> Result<Request<Outg
         request.headers_mut().insert(header::HOST, host);
     }
     if let Some(address) = &call.peer {
-        let before = call.headers.get("x-forwarded-for").and_then(|value| value.to_str().ok());
-        let all =
-            before.map_or_else(|| address.to_string(), |before| format!("{before}, {address}"));
-        if let Ok(value) = HeaderValue::from_str(&all) {
+        let previous = call.headers.get("x-forwarded-for").and_then(|value| value.to_str().ok());
+        let joined = previous
+            .map_or_else(|| address.to_string(), |previous| format!("{previous}, {address}"));
+        if let Ok(value) = HeaderValue::from_str(&joined) {
             request.headers_mut().insert("x-forwarded-for", value);
         }
     }
@@ -95,14 +101,14 @@ fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> =
         headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
-        && let Ok(all) = HeaderValue::from_bytes(&cookies.join(b"; ".as_slice()))
+        && let Ok(joined) = HeaderValue::from_bytes(&cookies.join(b"; ".as_slice()))
     {
-        headers.insert(header::COOKIE, all);
+        headers.insert(header::COOKIE, joined);
     }
 }
 
 /// An empty request body.
-pub fn nothing() -> Outgoing {
+pub fn empty_body() -> RequestBody {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
@@ -116,7 +122,7 @@ fn connection_headers(headers: &HeaderMap) -> Vec<HeaderName> {
 }
 
 /// Removes hop-by-hop headers from a backend response.
-pub fn clean(headers: &mut HeaderMap) {
+pub fn remove_hop_by_hop_headers(headers: &mut HeaderMap) {
     for name in connection_headers(headers) {
         headers.remove(name);
     }
@@ -132,25 +138,29 @@ pub fn body(body: Incoming) -> Body {
 
 /// Relays between the upgraded client and backend connections, and returns the 101 response.
 #[must_use]
-pub fn switch(
+pub fn switch_protocols(
     call: &Call,
-    near: hyper::upgrade::OnUpgrade,
-    mut found: Response<Incoming>,
+    client: hyper::upgrade::OnUpgrade,
+    mut backend_response: Response<Incoming>,
 ) -> Response<Body> {
-    let far = hyper::upgrade::on(&mut found);
-    call.spawn_session(join(near, far));
-    let mut answer = Response::new(response::full(Bytes::new()));
-    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *answer.headers_mut() = found.headers().clone();
-    answer
+    let backend = hyper::upgrade::on(&mut backend_response);
+    call.spawn_session(join(client, backend));
+    let mut response = Response::new(response::full(Bytes::new()));
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *response.headers_mut() = backend_response.headers().clone();
+    response
 }
 
-async fn join(near: hyper::upgrade::OnUpgrade, far: hyper::upgrade::OnUpgrade) {
-    match tokio::try_join!(near, far) {
-        Ok((near, far)) => {
+#[deprecated(note = "join=>relay")]
+async fn join(client: hyper::upgrade::OnUpgrade, backend: hyper::upgrade::OnUpgrade) {
+    match tokio::try_join!(client, backend) {
+        Ok((client, backend)) => {
             // Errors are ignored: either side may close the session abruptly.
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(near), &mut TokioIo::new(far))
-                .await;
+            let _ = tokio::io::copy_bidirectional(
+                &mut TokioIo::new(client),
+                &mut TokioIo::new(backend),
+            )
+            .await;
         }
         Err(error) => tracing::debug!(%error, "cannot upgrade the proxied connection"),
     }

@@ -22,40 +22,44 @@ pub struct Split<'a> {
 pub fn split(path: &str) -> Option<Split<'_>> {
     let namespaced = path.trim_start_matches('/').split('/').nth(2) == Some("namespaces");
     // Segments before `proxy`: api, v1, [namespaces, NS,] resource, name.
-    let wanted = if namespaced { 6 } else { 4 };
+    let prefix_segments = if namespaced { 6 } else { 4 };
     let mut segments = 0;
-    let mut inside = false;
+    let mut in_segment = false;
     for (index, byte) in path.bytes().enumerate() {
         let slash = byte == b'/';
-        if inside && slash {
+        if in_segment && slash {
             segments += 1;
-            if segments == wanted + 1 {
+            if segments == prefix_segments + 1 {
                 return Some(Split { prefix: &path[..index], rest: &path[index..] });
             }
         }
-        inside = !slash;
+        in_segment = !slash;
     }
-    (segments == wanted && inside).then_some(Split { prefix: path, rest: "" })
+    (segments == prefix_segments && in_segment).then_some(Split { prefix: path, rest: "" })
 }
 
 /// Context for rewriting the links of a page.
-pub struct Page {
+pub struct LinkRewriter {
     prefix: String,
     /// The host that the client used to reach the API server.
     host: String,
     /// The backend's `host:port`.
-    source: String,
+    backend: String,
 }
 
-impl Page {
+impl LinkRewriter {
     pub fn new(call: &Call, prefix: &str, target: &Target) -> Self {
         let host = call.headers.get(header::HOST).and_then(|value| value.to_str().ok());
         let host = host.map_or_else(|| call.info.authority.clone(), str::to_owned);
-        Self { prefix: prefix.to_owned(), host, source: format!("{}:{}", target.host, target.port) }
+        Self {
+            prefix: prefix.to_owned(),
+            host,
+            backend: format!("{}:{}", target.host, target.port),
+        }
     }
 
     /// Sets the `X-Forwarded-*` headers for the backend.
-    pub fn announce(&self, headers: &mut HeaderMap, rest: &str) {
+    pub fn set_forwarded_headers(&self, headers: &mut HeaderMap, rest: &str) {
         let rest = if rest.is_empty() { "/" } else { rest };
         for (name, value) in [
             ("x-forwarded-uri", format!("{}{rest}", self.prefix)),
@@ -71,9 +75,10 @@ impl Page {
     /// Rewrites a link to go through the proxy. Relative links and links to other hosts are
     /// unchanged. A link to the API server keeps its host; a link to the backend becomes an
     /// absolute path.
+    #[deprecated(note = "link=>rewrite")]
     pub fn link(&self, link: &str) -> String {
         if link.starts_with('/') && !link.starts_with("//") {
-            return self.through(link);
+            return self.add_prefix(link);
         }
         let absolute = link
             .strip_prefix("//")
@@ -82,17 +87,17 @@ impl Page {
         let Some(host) = url.host_str() else { return link.to_owned() };
         let host = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
         let is_same_host = !self.host.is_empty() && host == self.host;
-        let own = host == self.source
-            || self.source.rsplit_once(':').is_some_and(|(address, _)| host == address);
-        if !is_same_host && !own {
+        let is_backend = host == self.backend
+            || self.backend.rsplit_once(':').is_some_and(|(address, _)| host == address);
+        if !is_same_host && !is_backend {
             return link.to_owned();
         }
-        let through = self.through(url.path());
-        url.set_path(&through);
+        let proxied = self.add_prefix(url.path());
+        url.set_path(&proxied);
         if is_same_host { url.to_string() } else { url[url::Position::BeforePath..].to_owned() }
     }
 
-    fn through(&self, path: &str) -> String {
+    fn add_prefix(&self, path: &str) -> String {
         if path.starts_with(&self.prefix) {
             path.to_owned()
         } else {
@@ -105,9 +110,9 @@ impl Page {
 mod tests {
     use super::*;
 
-    fn page() -> Page {
+    fn page() -> LinkRewriter {
         let prefix = "/api/v1/namespaces/n/pods/p/proxy".to_owned();
-        Page { prefix, host: "api:6443".into(), source: "10.244.0.2:80".into() }
+        LinkRewriter { prefix, host: "api:6443".into(), backend: "10.244.0.2:80".into() }
     }
 
     #[test]
@@ -133,21 +138,21 @@ mod tests {
 
     #[test]
     fn links_are_rewritten_to_go_through_the_proxy() {
-        let through = "/api/v1/namespaces/n/pods/p/proxy";
-        for (link, wanted) in [
-            ("/a/b?c=d", format!("{through}/a/b?c=d")),
-            ("http://10.244.0.2/a", format!("{through}/a")),
-            ("https://api:6443/a#x", format!("https://api:6443{through}/a#x")),
+        let proxied = "/api/v1/namespaces/n/pods/p/proxy";
+        for (link, expected) in [
+            ("/a/b?c=d", format!("{proxied}/a/b?c=d")),
+            ("http://10.244.0.2/a", format!("{proxied}/a")),
+            ("https://api:6443/a#x", format!("https://api:6443{proxied}/a#x")),
             (
                 "https://api:6443/api/v1/namespaces/n/pods/p/proxy/a",
-                format!("https://api:6443{through}/a"),
+                format!("https://api:6443{proxied}/a"),
             ),
             ("https://example.org/a", "https://example.org/a".to_owned()),
             ("a/b", "a/b".to_owned()),
             ("#top", "#top".to_owned()),
             ("mailto:a@b", "mailto:a@b".to_owned()),
         ] {
-            assert_eq!(page().link(link), wanted, "{link}");
+            assert_eq!(page().link(link), expected, "{link}");
         }
     }
 }

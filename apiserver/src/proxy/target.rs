@@ -54,17 +54,17 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
 pub async fn pod(server: &ApiServer, namespace: &str, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) =
         split(id).ok_or_else(|| Status::bad_request(format!("invalid pod request {id:?}")))?;
-    of_pod(&fetch(server, &PODS, namespace, name).await?, scheme, port)
+    pod_target(&fetch(server, &PODS, namespace, name).await?, scheme, port)
 }
 
-fn of_pod(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
+fn pod_target(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
     let declared = || {
         items(pod, "/spec/containers")
             .find_map(|container| items(container, "/ports").next()?["containerPort"].as_u64())
     };
-    let standard = if scheme == "https" { 443 } else { 80 };
-    let number = if port.is_empty() {
-        u16::try_from(declared().unwrap_or(standard))
+    let default_port = if scheme == "https" { 443 } else { 80 };
+    let port_number = if port.is_empty() {
+        u16::try_from(declared().unwrap_or(default_port))
             .map_err(|_| Status::bad_request("invalid port"))?
     } else {
         port.parse().map_err(|_| {
@@ -74,15 +74,20 @@ fn of_pod(pod: &Value, scheme: &str, port: &str) -> Result<Target, Status> {
         })?
     };
     let address = text(pod, "/status/podIP");
-    if !is_reachable(address) {
+    if !is_allowed_address(address) {
         return Err(Status::bad_request("address not allowed"));
     }
-    Ok(Target { host: address.to_owned(), port: number, tls: scheme == "https", kubelet: false })
+    Ok(Target {
+        host: address.to_owned(),
+        port: port_number,
+        tls: scheme == "https",
+        kubelet: false,
+    })
 }
 
 /// Whether the address may be proxied to: a unicast IP that is not loopback, link-local or
 /// unspecified.
-fn is_reachable(address: &str) -> bool {
+fn is_allowed_address(address: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
     // An IPv4-mapped IPv6 address reaches the same host as the IPv4 address.
     let address = address.to_canonical();
@@ -100,25 +105,26 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
     let service = fetch(server, &SERVICES, namespace, name).await?;
     let port = port_name(&service, name, port)?;
     let resource = registry::of(&ENDPOINT_SLICES).ok_or_else(Status::no_such_path)?;
-    let own = Requirement::In("kubernetes.io/service-name".to_owned(), vec![name.to_owned()]);
+    let requirement =
+        Requirement::In("kubernetes.io/service-name".to_owned(), vec![name.to_owned()]);
     let options = ListOptions {
         namespace: namespace.to_owned(),
-        labels: LabelSelector::new(vec![own]),
+        labels: LabelSelector::new(vec![requirement]),
         ..ListOptions::default()
     };
     let page = server.storage.list(resource, &options).await?;
     let slices: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
-    let mut found = endpoints(&slices, namespace, &port);
+    let mut candidates = endpoints(&slices, namespace, &port);
     let pods = registry::of(&PODS).ok_or_else(Status::no_such_path)?;
     // An EndpointSlice can contain any address, so only accept one that belongs to the referenced
     // pod.
-    let is_its_own = |endpoint: &Endpoint<'_>| {
+    let belongs_to_pod = |endpoint: &Endpoint<'_>| {
         let pod = server.storage.get_cached(pods, namespace, endpoint.pod);
         pod.is_ok_and(|pod| has_address(&pod.encoded.value(), endpoint.address))
     };
-    while !found.is_empty() {
-        let endpoint = found.swap_remove(rand::random_range(0..found.len()));
-        if is_its_own(&endpoint) {
+    while !candidates.is_empty() {
+        let endpoint = candidates.swap_remove(rand::random_range(0..candidates.len()));
+        if belongs_to_pod(&endpoint) {
             return Ok(Target {
                 host: endpoint.address.to_owned(),
                 port: endpoint.port,
@@ -127,25 +133,28 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
             });
         }
     }
-    let text = if any_endpoint(&slices) { id } else { name };
+    let text = if has_endpoints(&slices) { id } else { name };
     Err(Status::service_unavailable(format!("no endpoints available for service {text:?}")))
 }
 
 fn has_address(pod: &Value, address: &str) -> bool {
-    items(pod, "/status/podIPs").any(|own| own["ip"] == address)
+    items(pod, "/status/podIPs").any(|entry| entry["ip"] == address)
 }
 
 /// Maps a Service port number to its name. A name is returned unchanged.
 fn port_name(service: &Value, name: &str, port: &str) -> Result<String, Status> {
-    let Ok(number) = port.parse::<u64>() else { return Ok(port.to_owned()) };
-    let found = items(service, "/spec/ports").find(|port| port["port"].as_u64() == Some(number));
+    let Ok(port_number) = port.parse::<u64>() else { return Ok(port.to_owned()) };
+    let found =
+        items(service, "/spec/ports").find(|port| port["port"].as_u64() == Some(port_number));
     let missing = || {
-        Status::service_unavailable(format!("no service port {number} found for service {name:?}"))
+        Status::service_unavailable(format!(
+            "no service port {port_number} found for service {name:?}"
+        ))
     };
     Ok(found.ok_or_else(missing)?["name"].as_str().unwrap_or_default().to_owned())
 }
 
-fn any_endpoint(slices: &[Value]) -> bool {
+fn has_endpoints(slices: &[Value]) -> bool {
     slices.iter().any(|slice| items(slice, "/endpoints").next().is_some())
 }
 
@@ -161,16 +170,18 @@ struct Endpoint<'a> {
 fn endpoints<'a>(slices: &'a [Value], namespace: &str, port: &str) -> Vec<Endpoint<'a>> {
     let mut found = Vec::new();
     for slice in slices {
-        let named =
-            items(slice, "/ports").find(|own| own["name"].as_str().unwrap_or_default() == port);
-        let Some(port) = named.and_then(|port| u16::try_from(port["port"].as_u64()?).ok()) else {
+        let slice_port =
+            items(slice, "/ports").find(|entry| entry["name"].as_str().unwrap_or_default() == port);
+        let Some(port) = slice_port.and_then(|port| u16::try_from(port["port"].as_u64()?).ok())
+        else {
             continue;
         };
         for endpoint in items(slice, "/endpoints") {
             let ready = endpoint.at("/conditions/ready").and_then(Value::as_bool).unwrap_or(true);
             let target = &endpoint["targetRef"];
             let is_pod = target["kind"] == "Pod" && target["namespace"] == namespace;
-            let address = endpoint["addresses"][0].as_str().filter(|address| is_reachable(address));
+            let address =
+                endpoint["addresses"][0].as_str().filter(|address| is_allowed_address(address));
             if let Some(address) = address.filter(|_| ready && is_pod) {
                 found.push(Endpoint { pod: text(target, "/name"), address, port });
             }
@@ -184,7 +195,7 @@ pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) =
         split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
     let node = fetch(server, &NODES, "", name).await?;
-    of_kubelet(kubelet_ip(&node, &server.options.settings.kubelet_addresses), scheme, port)
+    kubelet_target(kubelet_ip(&node, &server.options.settings.kubelet_addresses), scheme, port)
 }
 
 /// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed
@@ -192,21 +203,25 @@ pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
 fn kubelet_ip(node: &Value, types: &[String]) -> Option<(String, u16)> {
     types
         .iter()
-        .filter_map(|one| kubelet::address_of(node, std::slice::from_ref(one)))
-        .find(|(address, _)| is_reachable(address))
+        .filter_map(|address_type| kubelet::address_of(node, std::slice::from_ref(address_type)))
+        .find(|(address, _)| is_allowed_address(address))
 }
 
 /// `kubelet` is the address and port of the node's kubelet.
-fn of_kubelet(kubelet: Option<(String, u16)>, scheme: &str, port: &str) -> Result<Target, Status> {
-    let address = kubelet.filter(|(address, _)| is_reachable(address));
-    let (host, own) = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
-    let number = if port.is_empty() {
-        own
+fn kubelet_target(
+    kubelet: Option<(String, u16)>,
+    scheme: &str,
+    port: &str,
+) -> Result<Target, Status> {
+    let address = kubelet.filter(|(address, _)| is_allowed_address(address));
+    let (host, kubelet_port) = address.ok_or_else(|| Status::bad_request("address not allowed"))?;
+    let port_number = if port.is_empty() {
+        kubelet_port
     } else {
         port.parse().map_err(|_| Status::bad_request("invalid port"))?
     };
-    let kubelet = number == own;
-    Ok(Target { host, port: number, tls: kubelet || scheme == "https", kubelet })
+    let kubelet = port_number == kubelet_port;
+    Ok(Target { host, port: port_number, tls: kubelet || scheme == "https", kubelet })
 }
 
 #[cfg(test)]
@@ -250,15 +265,15 @@ mod tests {
             },
             "status": {"podIP": "10.244.0.2"},
         });
-        assert_eq!(of_pod(&pod, "", "").unwrap().port, 8080);
+        assert_eq!(pod_target(&pod, "", "").unwrap().port, 8080);
         assert_eq!(
-            of_pod(&pod, "https", "443").unwrap(),
+            pod_target(&pod, "https", "443").unwrap(),
             Target { host: "10.244.0.2".into(), port: 443, tls: true, kubelet: false }
         );
         for address in ["", "127.0.0.1", "169.254.0.1", "224.0.0.1", "::ffff:127.0.0.1"] {
             pod["status"]["podIP"] = json!(address);
             assert_eq!(
-                of_pod(&pod, "", "").unwrap_err().message,
+                pod_target(&pod, "", "").unwrap_err().message,
                 "address not allowed",
                 "{address}"
             );
@@ -342,7 +357,7 @@ mod tests {
     #[test]
     fn node_port_defaults_to_kubelet_port() {
         let target = |scheme: &str, port: &str| {
-            of_kubelet(Some(("10.1.0.5".to_owned(), 10250)), scheme, port)
+            kubelet_target(Some(("10.1.0.5".to_owned(), 10250)), scheme, port)
         };
         let kubelet = Target { host: "10.1.0.5".into(), port: 10250, tls: true, kubelet: true };
         assert_eq!(target("", "").unwrap(), kubelet);

@@ -11,16 +11,16 @@ use tokio::{
 use super::*;
 use crate::{auth::UserInfo, testing};
 
-/// Serves one connection with `answer`. Returns the port and a task that yields the received
+/// Serves one connection with `response`. Returns the port and a task that yields the received
 /// request.
-async fn pod(answer: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
+async fn pod(response: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let task = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         let mut received = vec![0; 4096];
         let length = stream.read(&mut received).await.unwrap();
-        stream.write_all(answer.as_bytes()).await.unwrap();
+        stream.write_all(response.as_bytes()).await.unwrap();
         String::from_utf8_lossy(&received[..length]).into_owned()
     });
     (port, task)
@@ -56,23 +56,23 @@ async fn request_is_forwarded_and_response_links_are_rewritten() {
     let call = call(Method::PUT, path, &headers);
     let target = target::Target { host: "127.0.0.1".into(), port, tls: false, kubelet: false };
     let split = rewrite::split(&call.info.path).unwrap();
-    let page = Page::new(&call, split.prefix, &target);
-    let mut request = passthrough::outgoing(&call, split.rest, false).unwrap();
-    page.announce(request.headers_mut(), split.rest);
-    let found = connect::send(handle.server(), &target, request).await.unwrap();
-    let answer = incoming(found, &page).await.unwrap();
-    assert!(!answer.headers().contains_key("access-control-allow-origin"));
-    let body = answer.into_body().collect().await.unwrap().to_bytes();
+    let rewriter = LinkRewriter::new(&call, split.prefix, &target);
+    let mut request = passthrough::backend_request(&call, split.rest, false).unwrap();
+    rewriter.set_forwarded_headers(request.headers_mut(), split.rest);
+    let backend_response = connect::send(handle.server(), &target, request).await.unwrap();
+    let response = convert_response(backend_response, &rewriter).await.unwrap();
+    assert!(!response.headers().contains_key("access-control-allow-origin"));
+    let body = response.into_body().collect().await.unwrap().to_bytes();
     assert_eq!(body, "<a href=\"/api/v1/namespaces/default/pods/p/proxy/x\">y</a>");
     let received = received.await.unwrap().to_lowercase();
     assert!(received.starts_with("put /some/path?a=b%20c http/1.1\r\n"), "{received}");
-    for wanted in [
+    for expected in [
         "x-mine: 1",
         "host: api:6443",
         "x-forwarded-for: 10.0.0.9",
         "x-forwarded-uri: /api/v1/namespaces/default/pods/p/proxy/some/path",
     ] {
-        assert!(received.contains(wanted), "{wanted}: {received}");
+        assert!(received.contains(expected), "{expected}: {received}");
     }
     for secret in ["secret", "x-hop"] {
         assert!(!received.contains(secret), "{received}");
@@ -98,10 +98,10 @@ async fn unresolvable_target_errors_match_upstream() {
         ("services/web:81/proxy/", 503, "no service port 81 found for service \"web\""),
     ] {
         let path = format!("/api/v1/namespaces/default/{path}");
-        let (found, body) =
+        let (backend_response, body) =
             testing::call(&handle, &admin, Method::GET, &path, &serde_json::Value::Null).await;
         assert_eq!(
-            (found.as_u16(), body["message"].as_str().unwrap_or_default()),
+            (backend_response.as_u16(), body["message"].as_str().unwrap_or_default()),
             (code, message),
             "{path}"
         );
@@ -115,7 +115,7 @@ fn separate_cookie_headers_are_joined() {
         "/api/v1/namespaces/default/pods/p/proxy/",
         &[("cookie", "a=1"), ("cookie", "b=2")],
     );
-    let request = passthrough::outgoing(&call, "/", false).unwrap();
+    let request = passthrough::backend_request(&call, "/", false).unwrap();
     let cookies: Vec<&str> = request
         .headers()
         .get_all(header::COOKIE)

@@ -205,7 +205,7 @@ impl Session {
             self.graceful_shutdown.cancel();
         }
         let is_head = request.method() == Method::HEAD;
-        let id = audit::identify(request.headers_mut());
+        let id = audit::ensure_audit_id(request.headers_mut());
         let origin = settings.origins.allowed_origin(request.headers());
         // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;

@@ -17,7 +17,7 @@ use crate::{
     admission::NamespaceCreator,
     audit::EarlyAnnotations,
     handlers::write,
-    outbound::{ANSWER_BYTES_MAX, Answer},
+    outbound::{BufferedResponse, RESPONSE_BYTES_MAX},
 };
 
 /// Routes the storage layer's loopback requests to `server`. They fail once the server has been
@@ -29,9 +29,10 @@ pub(super) fn connect(server: &Arc<ApiServer>) {
         let response = async move {
             let server = server.context("the server is shutting down")?;
             let (head, body) = server.handle(call, EarlyAnnotations::default()).await.into_parts();
-            let body = Limited::new(body.map_err(concrete_error), ANSWER_BYTES_MAX).collect().await;
+            let body =
+                Limited::new(body.map_err(concrete_error), RESPONSE_BYTES_MAX).collect().await;
             let body = body.map_err(anyhow::Error::msg)?.to_bytes();
-            Ok(Answer { code: head.status, headers: head.headers, body })
+            Ok(BufferedResponse { code: head.status, headers: head.headers, body })
         };
         response.boxed()
     });

@@ -83,7 +83,7 @@ impl ApiServer {
     ) -> (Response<Body>, Option<flowcontrol::Classification>) {
         let started_at = std::time::Instant::now();
         let series = self.request_metrics.of(&call.info, &call.headers, self.serves(&call.info));
-        call.audit_entry = self.begin_entry(call);
+        call.audit_entry = self.open_audit_entry(call);
         if let Some(entry) = &call.audit_entry {
             annotations.0.into_iter().for_each(|(key, value)| entry.annotate(key, value));
         }
@@ -102,7 +102,7 @@ impl ApiServer {
         let bytes = http_body::Body::size_hint(response.body()).exact();
         self.request_metrics.count(&series, response.status(), started_at.elapsed(), bytes);
         match call.audit_entry.clone() {
-            Some(entry) => (audit::end_entry(entry, call, response).await, class),
+            Some(entry) => (audit::record_response(entry, call, response).await, class),
             None => (response, class),
         }
     }
@@ -196,7 +196,7 @@ impl ApiServer {
         }
         self.authorize_call(call).await?;
         self.read_body(call).await?;
-        if let Some(extension) = self.aggregator.table().of_path(&call.info.path) {
+        if let Some(extension) = self.aggregator.table().find_by_path(&call.info.path) {
             return Box::pin(aggregation::forward::answer(self, call, extension)).await;
         }
         if !call.info.is_resource {

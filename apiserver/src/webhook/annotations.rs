@@ -7,7 +7,7 @@ use crate::admission::Request;
 
 /// Identifies a webhook invocation in audit annotation keys.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct Invocation {
     /// The admission round: 0 for the first call, 1 for a reinvocation.
     pub round: usize,
     /// Zero-based position among all mutating webhooks, or among the validating webhooks that match
@@ -16,7 +16,7 @@ pub struct Place {
     pub mutating: bool,
 }
 
-impl Place {
+impl Invocation {
     fn key(self, prefix: &str) -> String {
         let phase = if self.mutating { "mutation" } else { "validating" };
         format!(
@@ -26,11 +26,12 @@ impl Place {
     }
 
     /// Records that the webhook failed with `failurePolicy: Ignore`.
-    pub fn failed_open(self, request: &Request<'_>, webhook: &str) {
+    pub fn record_failed_open(self, request: &Request<'_>, webhook: &str) {
         request.annotate(self.key("failed-open."), webhook);
     }
 
     /// Records that a mutating webhook was called, and whether it changed the object.
+    #[deprecated(note = "mutated=>record_mutation")]
     pub fn mutated(self, request: &Request<'_>, configuration: &str, webhook: &str, mutated: bool) {
         let value =
             json!({ "configuration": configuration, "webhook": webhook, "mutated": mutated });
@@ -38,6 +39,7 @@ impl Place {
     }
 
     /// Records the JSON patch that the webhook returned.
+    #[deprecated(note = "patched=>record_patch")]
     pub fn patched(self, request: &Request<'_>, configuration: &str, webhook: &str, patch: &[u8]) {
         let key =
             format!("patch.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index);

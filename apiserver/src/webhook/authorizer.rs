@@ -26,15 +26,16 @@ use crate::{
 pub struct CelAuthorizer {
     authorizer: Arc<Authorizer>,
     /// The full authorizer chain, if it includes a webhook.
-    others: Option<Arc<AuthorizerChain>>,
-    answers: Mutex<Decisions>,
+    chain: Option<Arc<AuthorizerChain>>,
+    decisions: Mutex<Decisions>,
 }
 
 #[derive(Default)]
 struct Decisions {
+    #[deprecated(note = "known=>cached")]
     known: Vec<(AccessRequest, Decision)>,
     /// The pending check that aborted the evaluation.
-    open: Option<AccessRequest>,
+    pending: Option<AccessRequest>,
 }
 
 /// An authorization check: the user and the request attributes.
@@ -43,44 +44,47 @@ type AccessRequest = (UserInfo, Attributes);
 impl CelAuthorizer {
     /// Creates an authorizer with no cached decisions.
     #[must_use]
+    #[deprecated(note = "of=>new")]
     pub fn of(context: &Context) -> Arc<Self> {
-        let others = context.access.chain.has_webhook().then(|| Arc::clone(&context.access.chain));
+        let chain = context.access.chain.has_webhook().then(|| Arc::clone(&context.access.chain));
         Arc::new(Self {
             authorizer: Arc::clone(&context.access.authorizer),
-            others,
-            answers: Mutex::default(),
+            chain,
+            decisions: Mutex::default(),
         })
     }
 
-    /// Runs `judge` repeatedly until all its authorization checks are resolved.
-    pub async fn evaluate<T>(&self, context: &Context, judge: impl Fn() -> T) -> T {
+    /// Runs `evaluate_once` repeatedly until all its authorization checks are resolved.
+    pub async fn evaluate<T>(&self, context: &Context, evaluate_once: impl Fn() -> T) -> T {
         loop {
-            let verdict = judge();
-            let Some((user, wanted)) = self.answers.lock().open.take() else { return verdict };
+            let result = evaluate_once();
+            let Some((user, attributes)) = self.decisions.lock().pending.take() else {
+                return result;
+            };
             let failed = |status: Status| {
                 Decision::Error(Failure { error: status.message, ..Failure::default() })
             };
-            let decision = context.access.decide(&user, &wanted).await.unwrap_or_else(failed);
-            self.answers.lock().known.push(((user, wanted), decision));
+            let decision = context.access.decide(&user, &attributes).await.unwrap_or_else(failed);
+            self.decisions.lock().known.push(((user, attributes), decision));
         }
     }
 
     fn decide(&self, request: AccessRequest) -> Result<Decision, EvalError> {
-        let (user, wanted) = &request;
+        let (user, attributes) = &request;
         if self
-            .others
+            .chain
             .as_ref()
-            .is_none_or(|others| others.first_step_allows(&self.authorizer, user, wanted))
+            .is_none_or(|chain| chain.first_step_allows(&self.authorizer, user, attributes))
         {
-            return Ok(self.authorizer.authorize(user, wanted));
+            return Ok(self.authorizer.authorize(user, attributes));
         }
-        let mut answers = self.answers.lock();
-        if let Some((_, known)) = answers.known.iter().find(|(known, _)| *known == request) {
-            return Ok(known.clone());
+        let mut decisions = self.decisions.lock();
+        if let Some((_, cached)) = decisions.known.iter().find(|(cached, _)| *cached == request) {
+            return Ok(cached.clone());
         }
         // Record only the first unresolved check, because its decision may short-circuit later
         // checks.
-        answers.open.get_or_insert(request);
+        decisions.pending.get_or_insert(request);
         Err(EvalError::new("the authorization webhook has not responded yet"))
     }
 }
@@ -96,7 +100,7 @@ enum Step {
 /// The CEL value of `authorizer` and of the check builders that its functions return.
 #[derive(Clone)]
 pub struct Check {
-    rights: Arc<CelAuthorizer>,
+    cel_authorizer: Arc<CelAuthorizer>,
     user: UserInfo,
     step: Step,
     path: String,
@@ -118,10 +122,10 @@ impl std::fmt::Debug for Check {
 impl Check {
     /// Creates the `authorizer` variable for `user`.
     #[must_use]
-    pub fn new(rights: &Arc<CelAuthorizer>, user: &UserInfo) -> Self {
+    pub fn new(cel_authorizer: &Arc<CelAuthorizer>, user: &UserInfo) -> Self {
         let empty = String::new;
         Self {
-            rights: Arc::clone(rights),
+            cel_authorizer: Arc::clone(cel_authorizer),
             user: user.clone(),
             step: Step::Authorizer,
             path: empty(),
@@ -138,7 +142,7 @@ impl Check {
     /// Creates the `authorizer.requestResource` variable: a check preconfigured with the request's
     /// resource.
     #[must_use]
-    pub fn of_request(self, request: &Request<'_>) -> Self {
+    pub fn for_request(self, request: &Request<'_>) -> Self {
         Self {
             group: request.resource.key.group.to_owned(),
             resource: request.resource.key.plural.to_owned(),
@@ -167,7 +171,9 @@ impl Check {
                 ..Attributes::default()
             }
         };
-        Ok(CelValue::Host(Arc::new(Answer(self.rights.decide((self.user.clone(), attributes))?))))
+        Ok(CelValue::Host(Arc::new(DecisionValue(
+            self.cel_authorizer.decide((self.user.clone(), attributes))?,
+        ))))
     }
 }
 
@@ -182,12 +188,12 @@ impl Host for Check {
     }
 
     fn call(&self, function: &str, arguments: &[CelValue]) -> Result<CelValue, EvalError> {
-        let texts: Vec<&str> = arguments.iter().filter_map(CelValue::as_text).collect();
-        if texts.len() != arguments.len() {
+        let strings: Vec<&str> = arguments.iter().filter_map(CelValue::as_text).collect();
+        if strings.len() != arguments.len() {
             return Err(EvalError::no_such_overload());
         }
         let mut next = self.clone();
-        let wrong = match (self.step, function, texts.as_slice()) {
+        let error = match (self.step, function, strings.as_slice()) {
             (Step::Authorizer, "path", [""]) => "path must not be empty",
             (Step::Group, "resource", [""]) => "resource must not be empty",
             (Step::Authorizer, "serviceAccount", [_, name])
@@ -202,10 +208,10 @@ impl Host for Check {
             }
             _ => "",
         };
-        if !wrong.is_empty() {
-            return Err(EvalError::new(wrong));
+        if !error.is_empty() {
+            return Err(EvalError::new(error));
         }
-        match (self.step, function, texts.as_slice()) {
+        match (self.step, function, strings.as_slice()) {
             (Step::Authorizer, "path", [path]) => {
                 next.step = Step::Path;
                 (*path).clone_into(&mut next.path);
@@ -239,9 +245,9 @@ impl Host for Check {
 }
 
 #[derive(Debug)]
-struct Answer(Decision);
+struct DecisionValue(Decision);
 
-impl Host for Answer {
+impl Host for DecisionValue {
     fn type_name(&self) -> &'static str {
         "kubernetes.authorization.Decision"
     }

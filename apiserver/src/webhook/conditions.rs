@@ -26,7 +26,7 @@ use crate::admission::Request;
 /// Capacity of the compiled expression cache.
 const PROGRAMS_MAX: usize = 10_000;
 /// Total CEL cost budget for the match conditions of one webhook or policy.
-const BUDGET: u64 = 2_500_000;
+const MATCH_CONDITIONS_BUDGET: u64 = 2_500_000;
 /// Error message for an exhausted cost budget.
 pub const OUT_OF_BUDGET: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
@@ -38,8 +38,8 @@ static PROGRAMS: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mute
 /// Compiles and caches an admission expression, with all variables typed as `dyn`.
 pub fn compile(source: &str) -> Compiled {
     let mut programs = PROGRAMS.lock();
-    if let Some(known) = programs.get(source) {
-        return known.clone();
+    if let Some(cached) = programs.get(source) {
+        return cached.clone();
     }
     let mut environment = Environment::new(Arc::new(Constructed));
     for name in ["object", "oldObject", "request", "namespaceObject", "params", "variables"] {
@@ -69,15 +69,15 @@ pub fn dynamic(json: &Value) -> CelValue {
 /// Builds the CEL variables for a request.
 #[must_use]
 pub fn variables(
-    rights: &Arc<CelAuthorizer>,
+    cel_authorizer: &Arc<CelAuthorizer>,
     request: &Request<'_>,
     matched: &Resource,
     object: &Value,
     old: &Value,
     namespace: Option<&Value>,
 ) -> BTreeMap<String, CelValue> {
-    let sent_request = review::question(
-        review::Form::V1,
+    let admission_request = review::build_request(
+        review::ReviewVersion::V1,
         "",
         request,
         matched,
@@ -85,15 +85,15 @@ pub fn variables(
         &Value::Null,
     )["request"]
         .take();
-    let check = Check::new(rights, request.user);
-    let own = check.clone().of_request(request);
+    let check = Check::new(cel_authorizer, request.user);
+    let request_check = check.clone().for_request(request);
     BTreeMap::from([
         ("object".to_owned(), dynamic(object)),
         ("oldObject".to_owned(), dynamic(old)),
-        ("request".to_owned(), dynamic(&sent_request)),
+        ("request".to_owned(), dynamic(&admission_request)),
         ("namespaceObject".to_owned(), namespace.map_or(CelValue::Null, dynamic)),
         ("authorizer".to_owned(), CelValue::Host(Arc::new(check))),
-        ("authorizer.requestResource".to_owned(), CelValue::Host(Arc::new(own))),
+        ("authorizer.requestResource".to_owned(), CelValue::Host(Arc::new(request_check))),
     ])
 }
 
@@ -111,9 +111,9 @@ pub fn evaluate(
     }
     let program = compile(expression)
         .map_err(|issues| anyhow!("compilation error: compilation failed: {issues}"))?;
-    let mut own = Budget::new(Budget::PER_CALL);
-    let value = program.evaluate(variables, &mut own);
-    budget.spend(own.spent()).map_err(|_| anyhow!(OUT_OF_BUDGET))?;
+    let mut call_budget = Budget::new(Budget::PER_CALL);
+    let value = program.evaluate(variables, &mut call_budget);
+    budget.spend(call_budget.spent()).map_err(|_| anyhow!(OUT_OF_BUDGET))?;
     value.map_err(|error| anyhow!("expression '{expression}' resulted in error: {error}"))
 }
 
@@ -121,8 +121,8 @@ pub fn evaluate(
 ///
 /// # Errors
 /// The aggregated errors of the failed conditions.
-pub fn all_hold(conditions: &Value, variables: &dyn Variables) -> anyhow::Result<bool> {
-    let mut budget = Budget::new(BUDGET);
+pub fn all_match(conditions: &Value, variables: &dyn Variables) -> anyhow::Result<bool> {
+    let mut budget = Budget::new(MATCH_CONDITIONS_BUDGET);
     let mut errors = Vec::new();
     for condition in conditions.as_array().into_iter().flatten() {
         match evaluate(condition["expression"].as_str().unwrap_or_default(), variables, &mut budget)
@@ -166,43 +166,53 @@ mod tests {
         let request = Request::new(&user, pods, Operation::Create, "default", "p");
         let object = json!({"metadata": {"name": "p", "labels": {"a": "1"}}});
         let variables = variables(&Arc::default(), &request, pods, &object, &Value::Null, None);
-        let hold = |expression: &str| {
-            all_hold(&json!([{"name": "c", "expression": expression}]), &variables)
+        let evaluate_condition = |expression: &str| {
+            all_match(&json!([{"name": "c", "expression": expression}]), &variables)
                 .map_err(|error| format!("{error:#}"))
         };
         assert_eq!(
-            hold("object.metadata.labels.a == '1' && request.operation == 'CREATE'"),
+            evaluate_condition("object.metadata.labels.a == '1' && request.operation == 'CREATE'"),
             Ok(true)
         );
-        assert_eq!(hold("request.userInfo.username == 'bob'"), Ok(false));
-        assert_eq!(hold("oldObject == null && 'devs' in request.userInfo.groups"), Ok(true));
+        assert_eq!(evaluate_condition("request.userInfo.username == 'bob'"), Ok(false));
         assert_eq!(
-            hold("[request.name, 'q'] == ['p', 'q'] && {'a': request.name, 'b': 'q'}.a == 'p'"),
+            evaluate_condition("oldObject == null && 'devs' in request.userInfo.groups"),
             Ok(true)
         );
         assert_eq!(
-            hold(
+            evaluate_condition(
+                "[request.name, 'q'] == ['p', 'q'] && {'a': request.name, 'b': 'q'}.a == 'p'"
+            ),
+            Ok(true)
+        );
+        assert_eq!(
+            evaluate_condition(
                 "authorizer.group('').resource('pods').namespace('default').check('get').allowed()"
             ),
             Ok(false)
         );
-        assert_eq!(hold("authorizer.requestResource.check('create').allowed()"), Ok(false));
+        assert_eq!(
+            evaluate_condition("authorizer.requestResource.check('create').allowed()"),
+            Ok(false)
+        );
         assert!(
-            hold("authorizer.path('').check('get').allowed()")
+            evaluate_condition("authorizer.path('').check('get').allowed()")
                 .unwrap_err()
                 .ends_with("path must not be empty")
         );
         let allowed = "!authorizer.requestResource.check('create').allowed()";
-        assert_eq!(hold(&[allowed; 2].join(" && ")), Ok(true));
+        assert_eq!(evaluate_condition(&[allowed; 2].join(" && ")), Ok(true));
         assert!(
-            hold(&[allowed; 3].join(" && "))
+            evaluate_condition(&[allowed; 3].join(" && "))
                 .unwrap_err()
                 .ends_with("operation cancelled: actual cost limit exceeded")
         );
         let error = "expression 'object.spec.none == 1' resulted in error: no such key: spec";
-        assert_eq!(hold("object.spec.none == 1"), Err(error.to_owned()));
+        assert_eq!(evaluate_condition("object.spec.none == 1"), Err(error.to_owned()));
         assert!(
-            hold("object.").unwrap_err().starts_with("compilation error: compilation failed: ")
+            evaluate_condition("object.")
+                .unwrap_err()
+                .starts_with("compilation error: compilation failed: ")
         );
         let both = json!([
             {"name": "a", "expression": "object.b == 1"},
@@ -212,7 +222,7 @@ mod tests {
             format!("expression 'object.{field} == 1' resulted in error: no such key: {field}")
         });
         assert_eq!(
-            all_hold(&both, &variables).unwrap_err().to_string(),
+            all_match(&both, &variables).unwrap_err().to_string(),
             format!("[{}]", errors.join(", "))
         );
         assert_eq!(
@@ -236,7 +246,7 @@ mod tests {
             let expression =
                 format!("authorizer.group('').resource('pods'){limits}.check('list').allowed()");
             assert_eq!(
-                all_hold(&json!([{ "expression": expression }]), &variables).unwrap(),
+                all_match(&json!([{ "expression": expression }]), &variables).unwrap(),
                 expected,
                 "{limits}"
             );

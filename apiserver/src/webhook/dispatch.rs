@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use super::{
     Prefilter,
-    annotations::Place,
+    annotations::Invocation,
     authorizer::CelAuthorizer,
     conditions,
     matching::{self, Matcher, namespace_of},
@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Default `timeoutSeconds` of a webhook.
-const DEADLINE_SECONDS: u64 = 10;
+const DEFAULT_TIMEOUT_SECONDS: u64 = 10;
 
 /// The admission plugin that calls mutating webhooks.
 pub struct MutatingAdmissionWebhook(State);
@@ -85,8 +85,10 @@ impl Webhook {
         self.hook()["failurePolicy"] == "Ignore"
     }
 
-    fn deadline(&self) -> Duration {
-        Duration::from_secs(self.hook()["timeoutSeconds"].as_u64().unwrap_or(DEADLINE_SECONDS))
+    fn timeout(&self) -> Duration {
+        Duration::from_secs(
+            self.hook()["timeoutSeconds"].as_u64().unwrap_or(DEFAULT_TIMEOUT_SECONDS),
+        )
     }
 }
 
@@ -96,38 +98,38 @@ fn hooks(configuration: &Value) -> impl Iterator<Item = &Value> {
 
 /// Converts a request's object to the API version of `to`. During admission, custom resources are
 /// in the request's version and built-in resources in their storage version.
-pub async fn in_version(
+pub async fn convert_to_version(
     context: &Context,
-    own: &Resource,
+    requested: &Resource,
     to: &'static Resource,
     object: &Value,
 ) -> Result<Value, Status> {
-    if object.is_null() || object["kind"] != own.key.kind {
+    if object.is_null() || object["kind"] != requested.key.kind {
         return Ok(object.clone());
     }
     match to.strategy.custom() {
-        Some(_) if own.key == to.key => Ok(object.clone()),
+        Some(_) if requested.key == to.key => Ok(object.clone()),
         Some(_) => context.storage.to_served(to, object.clone()).await,
         None => Ok(to.to_served(object.clone())),
     }
 }
 
-/// The inverse of `in_version`: converts a mutated object back and applies defaults.
-pub async fn from_version(
+/// The inverse of `convert_to_version`: converts a mutated object back and applies defaults.
+pub async fn convert_from_version(
     context: &Context,
-    own: &'static Resource,
-    shown: &Resource,
+    requested: &'static Resource,
+    converted: &Resource,
     object: Value,
 ) -> Result<Value, Status> {
-    if object["kind"] != own.key.kind {
+    if object["kind"] != requested.key.kind {
         return Ok(object);
     }
-    let mut object = match own.strategy.custom() {
-        Some(_) if own.key == shown.key => object,
-        Some(_) => context.storage.to_served(own, object).await?,
-        None => shown.to_stored(object),
+    let mut object = match requested.strategy.custom() {
+        Some(_) if requested.key == converted.key => object,
+        Some(_) => context.storage.to_served(requested, object).await?,
+        None => converted.to_stored(object),
     };
-    let stored = own.stored();
+    let stored = requested.stored();
     stored.clean(&mut object)?;
     stored.strategy.set_defaults(&mut object);
     Ok(object)
@@ -147,16 +149,16 @@ struct Dispatch<'a> {
     matcher: Matcher<'a>,
     /// Ordered by configuration name.
     webhooks: Vec<Webhook>,
-    rights: Arc<CelAuthorizer>,
+    cel_authorizer: Arc<CelAuthorizer>,
 }
 
 /// An unsuccessful webhook call.
 enum Failure {
     /// The call failed or the response was invalid. Subject to `failurePolicy`.
-    Calling(anyhow::Error),
+    CallFailed(anyhow::Error),
     /// The webhook denied the request, or the request must be rejected regardless of
     /// `failurePolicy`.
-    Refused(Box<Status>),
+    Rejected(Box<Status>),
 }
 
 impl<'a> Dispatch<'a> {
@@ -178,13 +180,14 @@ impl<'a> Dispatch<'a> {
             return None;
         }
         let matcher = Matcher::new(context, request);
-        let all = configurations.iter().flat_map(|configuration| {
+        let all_hooks = configurations.iter().flat_map(|configuration| {
             hooks(configuration).enumerate().map(move |(index, hook)| (configuration, index, hook))
         });
-        let webhooks = all.enumerate().filter_map(|(position, (configuration, index, hook))| {
-            let matched = matcher.resource(&hook["rules"], hook)?;
-            Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
-        });
+        let webhooks =
+            all_hooks.enumerate().filter_map(|(position, (configuration, index, hook))| {
+                let matched = matcher.resource(&hook["rules"], hook)?;
+                Some(Webhook { configuration: Arc::clone(configuration), index, position, matched })
+            });
         let webhooks: Vec<_> = webhooks.collect();
         (!webhooks.is_empty()).then(|| Self {
             context,
@@ -192,7 +195,7 @@ impl<'a> Dispatch<'a> {
             credentials,
             matcher,
             webhooks,
-            rights: CelAuthorizer::of(context),
+            cel_authorizer: CelAuthorizer::of(context),
         })
     }
 
@@ -211,20 +214,21 @@ impl<'a> Dispatch<'a> {
         if hook["matchConditions"].as_array().is_none_or(Vec::is_empty) {
             return Ok(true);
         }
-        let object = in_version(self.context, self.request.resource, matched, object).await?;
-        let old = in_version(self.context, self.request.resource, matched, old).await?;
+        let object =
+            convert_to_version(self.context, self.request.resource, matched, object).await?;
+        let old = convert_to_version(self.context, self.request.resource, matched, old).await?;
         let namespace = namespace_of(self.context, self.request);
         let variables = conditions::variables(
-            &self.rights,
+            &self.cel_authorizer,
             self.request,
             matched,
             &object,
             &old,
             namespace.as_ref(),
         );
-        let hold = || conditions::all_hold(&hook["matchConditions"], &variables);
-        match self.rights.evaluate(self.context, hold).await {
-            Ok(holds) => Ok(holds),
+        let evaluate = || conditions::all_match(&hook["matchConditions"], &variables);
+        match self.cel_authorizer.evaluate(self.context, evaluate).await {
+            Ok(is_match) => Ok(is_match),
             Err(_) if webhook.ignores_failures() => Ok(false),
             Err(error) => Err(self.request.forbidden(format!("{error:#}"))),
         }
@@ -236,52 +240,54 @@ impl<'a> Dispatch<'a> {
         object: &Value,
         old: &Value,
         mutating: bool,
-    ) -> Result<review::Answer, Failure> {
+    ) -> Result<review::AdmissionResponse, Failure> {
         let name = webhook.name();
-        let effects = webhook.hook()["sideEffects"].as_str().unwrap_or_default();
-        if self.request.dry_run && !matches!(effects, "None" | "NoneOnDryRun") {
+        let side_effects = webhook.hook()["sideEffects"].as_str().unwrap_or_default();
+        if self.request.dry_run && !matches!(side_effects, "None" | "NoneOnDryRun") {
             let message = format!("admission webhook {name:?} does not support dry run");
-            return Err(Failure::Refused(Box::new(Status::bad_request(message))));
+            return Err(Failure::Rejected(Box::new(Status::bad_request(message))));
         }
-        let target = Target::of_client_config(&webhook.hook()["clientConfig"])
+        let target = Target::from_client_config(&webhook.hook()["clientConfig"])
             .context("could not get REST client")
-            .map_err(Failure::Calling)?;
+            .map_err(Failure::CallFailed)?;
         let uid = uuid::Uuid::new_v4().to_string();
-        let form = review::Form::of(webhook.hook());
-        let sent_request = review::question(form, &uid, self.request, webhook.matched, object, old);
-        let left = self
+        let version = review::ReviewVersion::negotiate(webhook.hook());
+        let admission_review =
+            review::build_request(version, &uid, self.request, webhook.matched, object, old);
+        let remaining = self
             .request
             .until
             .map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
-        let deadline = left.unwrap_or(Duration::MAX).min(webhook.deadline());
+        let timeout = remaining.unwrap_or(Duration::MAX).min(webhook.timeout());
         let storage = &self.context.storage;
-        let began = Instant::now();
-        let credential = self.credentials.of(&target);
-        let path = target.path_with_timeout(deadline);
-        let answer = outbound::post_json(
+        let started_at = Instant::now();
+        let credential = self.credentials.for_target(&target);
+        let path = target.path_with_timeout(timeout);
+        let response = outbound::post_json(
             storage,
             &target,
             credential.as_ref(),
             &path,
-            &sent_request,
-            deadline,
+            &admission_review,
+            timeout,
         )
         .await;
         let phase = if mutating { Phase::Admit } else { Phase::Validate };
-        let refused = !answer.as_ref().is_ok_and(|answer| answer["response"]["allowed"] == true);
-        observe_webhook(name, phase, self.request.operation, refused, began);
-        let answer = answer.context("failed to call webhook").map_err(Failure::Calling)?;
-        let answer = review::answer(form, &uid, &answer, mutating)
+        let is_rejected =
+            !response.as_ref().is_ok_and(|response| response["response"]["allowed"] == true);
+        observe_webhook(name, phase, self.request.operation, is_rejected, started_at);
+        let response = response.context("failed to call webhook").map_err(Failure::CallFailed)?;
+        let response = review::parse_response(version, &uid, &response, mutating)
             .context("received invalid webhook response")
-            .map_err(Failure::Calling)?;
-        for (key, value) in &answer.annotations {
+            .map_err(Failure::CallFailed)?;
+        for (key, value) in &response.annotations {
             self.request.annotate(format!("{name}/{key}"), value.clone());
         }
-        answer.warnings.iter().for_each(|text| self.request.warn(text.clone()));
-        if answer.allowed {
-            Ok(answer)
+        response.warnings.iter().for_each(|text| self.request.warn(text.clone()));
+        if response.allowed {
+            Ok(response)
         } else {
-            Err(Failure::Refused(Box::new(review::refusal(name, &answer.result))))
+            Err(Failure::Rejected(Box::new(review::denial_status(name, &response.result))))
         }
     }
 
@@ -289,12 +295,12 @@ impl<'a> Dispatch<'a> {
     fn apply_failure_policy(
         &self,
         webhook: &Webhook,
-        place: Place,
+        invocation: Invocation,
         failure: Failure,
     ) -> Result<(), Status> {
         match failure {
-            Failure::Refused(status) => Err(*status),
-            Failure::Calling(error) => {
+            Failure::Rejected(status) => Err(*status),
+            Failure::CallFailed(error) => {
                 let error = format!("failed calling webhook {:?}: {error:#}", webhook.name());
                 let configuration = webhook.configuration();
                 if webhook.ignores_failures() {
@@ -303,8 +309,8 @@ impl<'a> Dispatch<'a> {
                         error,
                         "webhook call failed; ignoring it because failurePolicy is Ignore"
                     );
-                    place.failed_open(self.request, webhook.name());
-                    return self.still_in_time();
+                    invocation.record_failed_open(self.request, webhook.name());
+                    return self.check_deadline();
                 }
                 Err(Status::internal_error(error))
             }
@@ -313,7 +319,7 @@ impl<'a> Dispatch<'a> {
 
     /// Fails once the request deadline has passed. Otherwise a client could bypass a fail-open
     /// webhook with a short timeout.
-    fn still_in_time(&self) -> Result<(), Status> {
+    fn check_deadline(&self) -> Result<(), Status> {
         if self.request.until.is_some_and(|until| until <= tokio::time::Instant::now()) {
             return Err(Status::timeout("request did not complete within requested timeout", 0));
         }
@@ -325,37 +331,37 @@ impl<'a> Dispatch<'a> {
     async fn mutate(
         &self,
         webhook: &Webhook,
-        place: Place,
+        invocation: Invocation,
         object: &mut Value,
         old: &Value,
     ) -> Result<Option<bool>, Status> {
         if !self.matches(webhook, object, old).await? {
             return Ok(None);
         }
-        let changed = self.change(webhook, place, object, old).await;
+        let changed = self.call_and_patch(webhook, invocation, object, old).await;
         let mutated = changed.as_ref().is_ok_and(|changed| *changed);
-        place.mutated(self.request, webhook.configuration(), webhook.name(), mutated);
+        invocation.mutated(self.request, webhook.configuration(), webhook.name(), mutated);
         changed.map(Some)
     }
 
-    async fn change(
+    async fn call_and_patch(
         &self,
         webhook: &Webhook,
-        place: Place,
+        invocation: Invocation,
         object: &mut Value,
         old: &Value,
     ) -> Result<bool, Status> {
-        let own = self.request.resource;
+        let requested = self.request.resource;
         let matched = webhook.matched;
-        let seen = in_version(self.context, own, matched, object).await?;
-        let old = in_version(self.context, own, matched, old).await?;
-        let answer = match self.call(webhook, &seen, &old, true).await {
-            Ok(answer) => answer,
+        let original = convert_to_version(self.context, requested, matched, object).await?;
+        let old = convert_to_version(self.context, requested, matched, old).await?;
+        let response = match self.call(webhook, &original, &old, true).await {
+            Ok(response) => response,
             Err(failure) => {
-                return self.apply_failure_policy(webhook, place, failure).map(|()| false);
+                return self.apply_failure_policy(webhook, invocation, failure).map(|()| false);
             }
         };
-        if answer.patch.is_empty() || answer.patch == b"[]" {
+        if response.patch.is_empty() || response.patch == b"[]" {
             return Ok(false);
         }
         if object.is_null() {
@@ -366,20 +372,20 @@ impl<'a> Dispatch<'a> {
             );
             return Err(Status::internal_error(message));
         }
-        let mut patched = match patch::json_patch(&seen, &answer.patch) {
+        let mut patched = match patch::json_patch(&original, &response.patch) {
             Ok(patched) => patched,
-            Err(JsonPatchError::Unreadable(why)) => {
-                let failure = Failure::Calling(anyhow!(
-                    "received undecodable patch in webhook response: {why}"
+            Err(JsonPatchError::Unreadable(detail)) => {
+                let failure = Failure::CallFailed(anyhow!(
+                    "received undecodable patch in webhook response: {detail}"
                 ));
-                return self.apply_failure_policy(webhook, place, failure).map(|()| false);
+                return self.apply_failure_policy(webhook, invocation, failure).map(|()| false);
             }
-            Err(JsonPatchError::TooMuch(why) | JsonPatchError::Unfit(why)) => {
-                return Err(Status::internal_error(why));
+            Err(JsonPatchError::TooMuch(detail) | JsonPatchError::Unfit(detail)) => {
+                return Err(Status::internal_error(detail));
             }
         };
-        keep_kind(&mut patched, &seen)?;
-        let mut patched = from_version(self.context, own, matched, patched).await?;
+        preserve_type_meta(&mut patched, &original)?;
+        let mut patched = convert_from_version(self.context, requested, matched, patched).await?;
         if let Err(error) = managed::keep_readable(&mut patched, object) {
             self.request.warn(format!(
                 ".metadata.managedFields was in an invalid state after admission; this could be \
@@ -387,7 +393,7 @@ impl<'a> Dispatch<'a> {
                  {error}"
             ));
         }
-        place.patched(self.request, webhook.configuration(), webhook.name(), &answer.patch);
+        invocation.patched(self.request, webhook.configuration(), webhook.name(), &response.patch);
         let changed = patched != *object;
         *object = patched;
         Ok(changed)
@@ -395,29 +401,28 @@ impl<'a> Dispatch<'a> {
 }
 
 /// Restores `apiVersion` and `kind` if a patch removed them, and rejects a patch that changed them.
-pub fn keep_kind(patched: &mut Value, seen: &Value) -> Result<(), Status> {
-    const TYPE: [&str; 2] = ["apiVersion", "kind"];
-    for field in TYPE {
+pub fn preserve_type_meta(patched: &mut Value, original: &Value) -> Result<(), Status> {
+    const TYPE_META_FIELDS: [&str; 2] = ["apiVersion", "kind"];
+    for field in TYPE_META_FIELDS {
         let is_lost = patched.is_object() && (patched[field].is_null() || patched[field] == "");
-        if let Some(own) = seen.get(field).filter(|_| is_lost) {
-            patched[field] = own.clone();
+        if let Some(value) = original.get(field).filter(|_| is_lost) {
+            patched[field] = value.clone();
         }
     }
     let patched = &*patched;
-    if TYPE.into_iter().all(|field| patched[field] == seen[field]) {
+    if TYPE_META_FIELDS.into_iter().all(|field| patched[field] == original[field]) {
         return Ok(());
     }
-    let part = |object: &Value, field: &str| object[field].as_str().unwrap_or_default().to_owned();
-    let made = part(patched, "apiVersion");
-    let wanted = part(seen, "apiVersion");
-    let made = made.rsplit('/').next().unwrap_or_default();
+    let text = |object: &Value, field: &str| object[field].as_str().unwrap_or_default().to_owned();
+    let from = text(patched, "apiVersion");
+    let to = text(original, "apiVersion");
+    let from = from.rsplit('/').next().unwrap_or_default();
     // The upstream message names the internal type, which has a group but no version.
-    let wanted = wanted
-        .split_once('/')
-        .map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
-    let made = format!("({made}.{})", part(patched, "kind"));
-    let wanted = format!("({wanted}.{})", part(seen, "kind"));
-    Err(Status::failure(500, "", format!("converting {made} to {wanted}: unknown conversion")))
+    let to =
+        to.split_once('/').map_or("core", |(group, _)| group.split('.').next().unwrap_or_default());
+    let from = format!("({from}.{})", text(patched, "kind"));
+    let to = format!("({to}.{})", text(original, "kind"));
+    Err(Status::failure(500, "", format!("converting {from} to {to}: unknown conversion")))
 }
 
 fn handles(request: &Request<'_>) -> bool {
@@ -457,8 +462,9 @@ impl Plugin for MutatingAdmissionWebhook {
             if !hooks.should_invoke(&name) {
                 continue;
             }
-            let place = Place { round: hooks.round, index: webhook.position, mutating: true };
-            let Some(changed) = Box::pin(dispatch.mutate(webhook, place, object, old)).await?
+            let invocation =
+                Invocation { round: hooks.round, index: webhook.position, mutating: true };
+            let Some(changed) = Box::pin(dispatch.mutate(webhook, invocation, object, old)).await?
             else {
                 continue;
             };
@@ -506,18 +512,19 @@ impl Plugin for ValidatingAdmissionWebhook {
         for webhook in &dispatch.webhooks {
             calls.extend(dispatch.matches(webhook, object, old).await?.then_some(webhook));
         }
-        let ask = async |(index, webhook): (usize, &Webhook)| {
-            let object = in_version(context, request.resource, webhook.matched, object).await?;
-            let old = in_version(context, request.resource, webhook.matched, old).await?;
+        let call_one = async |(index, webhook): (usize, &Webhook)| {
+            let object =
+                convert_to_version(context, request.resource, webhook.matched, object).await?;
+            let old = convert_to_version(context, request.resource, webhook.matched, old).await?;
             match dispatch.call(webhook, &object, &old, false).await {
                 Ok(_) => Ok(()),
                 Err(failure) => dispatch.apply_failure_policy(
                     webhook,
-                    Place { round: 0, index, mutating: false },
+                    Invocation { round: 0, index, mutating: false },
                     failure,
                 ),
             }
         };
-        join_all(calls.into_iter().enumerate().map(ask)).await.into_iter().collect()
+        join_all(calls.into_iter().enumerate().map(call_one)).await.into_iter().collect()
     }
 }

@@ -27,12 +27,12 @@ impl<'a> Matcher<'a> {
     /// Creates a matcher from the current cache contents.
     #[must_use]
     pub fn new(context: &Context, request: &'a Request<'a>) -> Self {
-        let own = request.resource;
-        let mut equivalents: Vec<_> = match own.strategy.custom() {
-            Some(_) => context.storage.caches.custom.table().versions_of(own).collect(),
-            None => built_in_versions(own).collect(),
+        let requested = request.resource;
+        let mut equivalents: Vec<_> = match requested.strategy.custom() {
+            Some(_) => context.storage.caches.custom.table().versions_of(requested).collect(),
+            None => built_in_versions(requested).collect(),
         };
-        equivalents.retain(|other| other.key != own.key);
+        equivalents.retain(|other| other.key != requested.key);
         Self { request, equivalents, namespace: cached_namespace(context, request) }
     }
 
@@ -78,9 +78,9 @@ impl<'a> Matcher<'a> {
             return true;
         }
         if request.resource.key == NAMESPACES {
-            let own =
+            let namespace_object =
                 if object.is_null() || !request.subresource.is_empty() { old } else { object };
-            return selector_matches(selector, own);
+            return selector_matches(selector, namespace_object);
         }
         match &self.namespace {
             Some(namespace) => {
@@ -91,8 +91,8 @@ impl<'a> Matcher<'a> {
     }
 }
 
-fn built_in_versions(own: &Resource) -> impl Iterator<Item = &'static Resource> {
-    registry::all().iter().filter(|other| other.prefix == own.prefix && other.is_stored())
+fn built_in_versions(requested: &Resource) -> impl Iterator<Item = &'static Resource> {
+    registry::all().iter().filter(|other| other.prefix == requested.prefix && other.is_stored())
 }
 
 /// Whether any rule could match the request, ignoring its version, name and objects.
@@ -103,7 +103,9 @@ pub(super) fn may_match(rules: &Value, request: &Request<'_>) -> bool {
         built_in_versions(request.resource).chain([request.resource]).map(|resource| resource.key);
     let rules = || rules.as_array().into_iter().flatten();
     keys.any(|key| {
-        rules().any(|rule| is_about_kind(rule, &key, request.subresource, request.operation.name()))
+        rules().any(|rule| {
+            matches_ignoring_version(rule, &key, request.subresource, request.operation.name())
+        })
     })
 }
 
@@ -122,8 +124,8 @@ pub fn namespace_of(context: &Context, request: &Request<'_>) -> Option<Value> {
     Some(namespace)
 }
 
-fn has(list: &Value, word: &str) -> bool {
-    list.as_array().into_iter().flatten().any(|entry| entry == "*" || entry == word)
+fn contains_or_wildcard(list: &Value, value: &str) -> bool {
+    list.as_array().into_iter().flatten().any(|entry| entry == "*" || entry == value)
 }
 
 /// Whether a rule (`RuleWithOperations`) matches the given resource, subresource and operation.
@@ -134,23 +136,29 @@ fn rule_matches(rule: &Value, key: &ResourceKey, subresource: &str, operation: &
         Some("Cluster") => !key.namespaced,
         _ => true,
     };
-    is_about_kind(rule, key, subresource, operation)
-        && has(&rule["apiVersions"], key.version)
+    matches_ignoring_version(rule, key, subresource, operation)
+        && contains_or_wildcard(&rule["apiVersions"], key.version)
         && is_in_scope()
 }
 
-fn is_about_kind(rule: &Value, key: &ResourceKey, subresource: &str, operation: &str) -> bool {
+fn matches_ignoring_version(
+    rule: &Value,
+    key: &ResourceKey,
+    subresource: &str,
+    operation: &str,
+) -> bool {
     resource_matches(&rule["resources"], key.plural, subresource)
-        && has(&rule["apiGroups"], key.group)
-        && has(&rule["operations"], operation)
+        && contains_or_wildcard(&rule["apiGroups"], key.group)
+        && contains_or_wildcard(&rule["operations"], operation)
 }
 
 /// Matches a resource and subresource against patterns such as `*`, `*/*`, `pods`, `pods/*`,
 /// `*/scale` and `pods/status`.
 fn resource_matches(resources: &Value, plural: &str, subresource: &str) -> bool {
     resources.as_array().into_iter().flatten().filter_map(Value::as_str).any(|entry| {
-        let (resource, part) = entry.split_once('/').unwrap_or((entry, ""));
-        (resource == "*" || resource == plural) && (part == "*" || part == subresource)
+        let (resource, subresource_pattern) = entry.split_once('/').unwrap_or((entry, ""));
+        (resource == "*" || resource == plural)
+            && (subresource_pattern == "*" || subresource_pattern == subresource)
     })
 }
 
@@ -160,8 +168,8 @@ fn selector_matches(selector: &Value, object: &Value) -> bool {
     if selector.is_null() {
         return true;
     }
-    let none = Value::Object(serde_json::Map::new());
-    LabelSelector::from_value(selector).matches(meta::get(object, "labels").unwrap_or(&none))
+    let no_labels = Value::Object(serde_json::Map::new());
+    LabelSelector::from_value(selector).matches(meta::get(object, "labels").unwrap_or(&no_labels))
 }
 
 /// Whether the object selector matches either the new or the old object.
@@ -179,7 +187,7 @@ fn object_matches(selector: &Value, object: &Value, old: &Value) -> bool {
 pub fn is_exempt(request: &Request<'_>) -> bool {
     const CONFIGURATIONS: [&str; 2] =
         ["validatingwebhookconfigurations", "mutatingwebhookconfigurations"];
-    is_about(request, &CONFIGURATIONS) || is_about(request, &POLICIES)
+    is_admission_resource(request, &CONFIGURATIONS) || is_admission_resource(request, &POLICIES)
 }
 
 const POLICIES: [&str; 4] = [
@@ -189,7 +197,7 @@ const POLICIES: [&str; 4] = [
     "mutatingadmissionpolicybindings",
 ];
 
-fn is_about(request: &Request<'_>, plurals: &[&str]) -> bool {
+fn is_admission_resource(request: &Request<'_>, plurals: &[&str]) -> bool {
     request.resource.key.group == "admissionregistration.k8s.io"
         && plurals.contains(&request.resource.key.plural)
 }
@@ -197,9 +205,9 @@ fn is_about(request: &Request<'_>, plurals: &[&str]) -> bool {
 /// Whether the request is exempt from policies: policies, their bindings, and authentication and
 /// authorization reviews. Webhook configurations are not exempt, so that policies can protect them.
 #[must_use]
-pub fn is_beyond_policies(request: &Request<'_>) -> bool {
+pub fn is_exempt_from_policies(request: &Request<'_>) -> bool {
     matches!(request.resource.key.group, "authentication.k8s.io" | "authorization.k8s.io")
-        || is_about(request, &POLICIES)
+        || is_admission_resource(request, &POLICIES)
 }
 
 #[cfg(test)]
@@ -276,7 +284,7 @@ mod tests {
                 "resources": resources,
             })
         };
-        for (resources, part, expected) in [
+        for (resources, subresource_pattern, expected) in [
             (json!(["pods"]), "", true),
             (json!(["pods"]), "status", false),
             (json!(["*"]), "", true),
@@ -288,9 +296,9 @@ mod tests {
             (json!(["nodes"]), "", false),
         ] {
             assert_eq!(
-                rule_matches(&rule(resources.clone()), &PODS, part, "CREATE"),
+                rule_matches(&rule(resources.clone()), &PODS, subresource_pattern, "CREATE"),
                 expected,
-                "{resources} {part}"
+                "{resources} {subresource_pattern}"
             );
         }
         assert!(!rule_matches(&rule(json!(["pods"])), &PODS, "", "DELETE"));

@@ -16,7 +16,8 @@ mod review;
 mod tests;
 
 pub use dispatch::{
-    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, from_version, in_version, keep_kind,
+    MutatingAdmissionWebhook, ValidatingAdmissionWebhook, convert_from_version, convert_to_version,
+    preserve_type_meta,
 };
 pub use matching::namespace_of;
 pub use prefilter::Prefilter;

@@ -11,61 +11,68 @@ use crate::admission::Request;
 
 /// Cache key: storage prefix (shared by equivalent versions), group, plural, subresource and
 /// operation.
-type Kind = [&'static str; 5];
+type CacheKey = [&'static str; 5];
 
 /// Cached match results for one snapshot of the configurations or policies.
 #[derive(Default)]
-pub struct Prefilter(RwLock<Known>);
+pub struct Prefilter(RwLock<MatchCache>);
 
 #[derive(Default)]
-struct Known {
+struct MatchCache {
     /// The snapshot, compared by address. The weak reference prevents that address from being
     /// reused.
+    #[deprecated(note = "of=>snapshot")]
     of: Weak<Vec<Arc<Value>>>,
-    kinds: ahash::HashMap<Kind, bool>,
+    results: ahash::HashMap<CacheKey, bool>,
 }
 
 impl Prefilter {
-    /// Whether the request may match any object in `all`. `rules` extracts an object's rule lists.
+    /// Whether the request may match any object in `objects`. `rules` extracts an object's rule
+    /// lists.
     pub fn may_match(
         &self,
-        all: &Arc<Vec<Arc<Value>>>,
+        objects: &Arc<Vec<Arc<Value>>>,
         rules: fn(&Value) -> Vec<&Value>,
         request: &Request<'_>,
     ) -> bool {
-        if all.is_empty() || request.is_reduced() {
+        if objects.is_empty() || request.is_reduced() {
             return false;
         }
         let Some(kind) = kind(request) else { return true };
-        let is_current = |known: &Known| std::ptr::eq(known.of.as_ptr(), Arc::as_ptr(all));
-        if let Some(known) = Some(self.0.read())
-            .filter(|known| is_current(known))
-            .and_then(|known| known.kinds.get(&kind).copied())
+        let is_current =
+            |cached: &MatchCache| std::ptr::eq(cached.of.as_ptr(), Arc::as_ptr(objects));
+        if let Some(cached) = Some(self.0.read())
+            .filter(|cached| is_current(cached))
+            .and_then(|cached| cached.results.get(&kind).copied())
         {
-            return known;
+            return cached;
         }
-        let may_match =
-            all.iter().flat_map(|one| rules(one)).any(|rules| matching::may_match(rules, request));
-        let mut known = self.0.write();
-        if !is_current(&known) {
-            *known = Known { of: Arc::downgrade(all), ..Known::default() };
+        let may_match = objects
+            .iter()
+            .flat_map(|object| rules(object))
+            .any(|rules| matching::may_match(rules, request));
+        let mut cached = self.0.write();
+        if !is_current(&cached) {
+            *cached = MatchCache { of: Arc::downgrade(objects), ..MatchCache::default() };
         }
-        known.kinds.insert(kind, may_match);
+        cached.results.insert(kind, may_match);
         may_match
     }
 }
 
 /// Returns `None` for an unknown subresource, so that clients cannot grow the cache with arbitrary
 /// names.
-fn kind(request: &Request<'_>) -> Option<Kind> {
+#[deprecated(note = "kind=>cache_key")]
+fn kind(request: &Request<'_>) -> Option<CacheKey> {
     let resource = request.resource;
-    let mut parts = resource.subresources.iter().map(|part| part.name).chain([""]);
-    let part = parts.find(|name| *name == request.subresource)?;
+    let mut subresources =
+        resource.subresources.iter().map(|subresource| subresource.name).chain([""]);
+    let subresource = subresources.find(|name| *name == request.subresource)?;
     Some([
         &resource.prefix,
         resource.key.group,
         resource.key.plural,
-        part,
+        subresource,
         request.operation.name(),
     ])
 }
@@ -87,30 +94,30 @@ mod tests {
         let prefilter = Prefilter::default();
         let user = UserInfo::apiserver();
         let lookup = |group: &str, plural: &str| {
-            let all = Arc::new(vec![Arc::new(
+            let objects = Arc::new(vec![Arc::new(
                 json!([{"apiGroups": [group], "resources": [plural], "operations": ["UPDATE"]}]),
             )]);
             let create = Operation::Create;
             let update = Operation::Update;
-            let kinds = [
+            let results = [
                 (PODS, "", update),
                 (PODS, "status", update),
                 (PODS, "", create),
                 (NODES, "", update),
                 (EVENTS, "", update),
             ];
-            let ask = |(key, subresource, operation)| {
+            let check = |(key, subresource, operation)| {
                 let mut request =
                     Request::new(&user, registry::of(&key).unwrap(), operation, "default", "a");
                 request.subresource = subresource;
-                prefilter.may_match(&all, |rules| vec![rules], &request)
+                prefilter.may_match(&objects, |rules| vec![rules], &request)
             };
             assert_eq!(
-                kinds.map(ask),
-                kinds.map(ask),
+                results.map(check),
+                results.map(check),
                 "cached results equal freshly computed results"
             );
-            kinds.map(ask)
+            results.map(check)
         };
         assert_eq!(lookup("", "pods"), [true, false, false, false, false]);
         assert_eq!(lookup("", "pods/status"), [false, true, false, false, false]);

@@ -25,23 +25,23 @@ pub fn user_info(user: &UserInfo) -> Value {
 
 /// The AdmissionReview version used for a webhook.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum ReviewVersion {
     /// `admission.k8s.io/v1`.
     V1,
     /// `admission.k8s.io/v1beta1`, whose responses are validated less strictly.
     V1Beta1,
 }
 
-impl Form {
+impl ReviewVersion {
     /// Returns the first supported version in the webhook's `admissionReviewVersions`.
     #[must_use]
-    pub fn of(hook: &Value) -> Self {
-        let mut named = hook["admissionReviewVersions"]
+    pub fn negotiate(hook: &Value) -> Self {
+        let mut versions = hook["admissionReviewVersions"]
             .as_array()
             .into_iter()
             .flatten()
             .filter_map(Value::as_str);
-        match named.find(|version| matches!(*version, "v1" | "v1beta1")) {
+        match versions.find(|version| matches!(*version, "v1" | "v1beta1")) {
             Some("v1beta1") => Self::V1Beta1,
             _ => Self::V1,
         }
@@ -58,8 +58,8 @@ impl Form {
 /// Builds the AdmissionReview request. The objects must be in the API version of `matched`, the
 /// resource that the webhook matched.
 #[must_use]
-pub fn question(
-    form: Form,
+pub fn build_request(
+    review_version: ReviewVersion,
     uid: &str,
     request: &Request<'_>,
     matched: &Resource,
@@ -67,14 +67,14 @@ pub fn question(
     old: &Value,
 ) -> Value {
     let kind_of = |resource: &Resource| {
-        let part = resource.subresource(request.subresource);
-        let (group, version) = part
-            .and_then(|part| part.group_version)
+        let subresource = resource.subresource(request.subresource);
+        let (group, version) = subresource
+            .and_then(|subresource| subresource.group_version)
             .unwrap_or((resource.key.group, resource.key.version));
         json!({
             "group": group,
             "version": version,
-            "kind": part.map_or(resource.key.kind, |part| part.kind),
+            "kind": subresource.map_or(resource.key.kind, |subresource| subresource.kind),
         })
     };
     let resource_of = |resource: &Resource| {
@@ -84,7 +84,7 @@ pub fn question(
             "resource": resource.key.plural,
         })
     };
-    let mut sent_request = json!({
+    let mut admission_request = json!({
         "uid": uid,
         "kind": kind_of(matched),
         "resource": resource_of(matched),
@@ -100,19 +100,23 @@ pub fn question(
     for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())]
     {
         if !text.is_empty() {
-            sent_request[field] = json!(text);
+            admission_request[field] = json!(text);
         }
     }
     if !request.subresource.is_empty() {
-        sent_request["subResource"] = json!(request.subresource);
-        sent_request["requestSubResource"] = json!(request.subresource);
+        admission_request["subResource"] = json!(request.subresource);
+        admission_request["requestSubResource"] = json!(request.subresource);
     }
-    json!({ "kind": "AdmissionReview", "apiVersion": form.api_version(), "request": sent_request })
+    json!({
+        "kind": "AdmissionReview",
+        "apiVersion": review_version.api_version(),
+        "request": admission_request,
+    })
 }
 
 /// A webhook's parsed response.
 #[derive(Debug, Default, PartialEq)]
-pub struct Answer {
+pub struct AdmissionResponse {
     pub allowed: bool,
     /// JSON patch; empty for none.
     pub patch: Vec<u8>,
@@ -129,12 +133,17 @@ pub struct Answer {
 /// # Errors
 /// The response is invalid. The caller prefixes the message with
 /// `received invalid webhook response: `.
-pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> anyhow::Result<Answer> {
+pub fn parse_response(
+    review_version: ReviewVersion,
+    uid: &str,
+    review: &Value,
+    mutating: bool,
+) -> anyhow::Result<AdmissionResponse> {
     let Some(response) = review.get("response").filter(|response| response.is_object()) else {
         bail!("webhook response was absent");
     };
-    if form == Form::V1 {
-        check(uid, review, response, mutating)?;
+    if review_version == ReviewVersion::V1 {
+        validate_v1(uid, review, response, mutating)?;
     }
     let patch = if mutating { response["patch"].as_str().unwrap_or_default() } else { "" };
     let patch = BASE64_STANDARD
@@ -142,7 +151,7 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> anyhow::
         .map_err(|_| anyhow!("illegal base64 data in response.patch"))?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let annotations = response["auditAnnotations"].as_object().into_iter().flatten();
-    Ok(Answer {
+    Ok(AdmissionResponse {
         allowed: response["allowed"] == true,
         patch,
         result: response.get("status").cloned().unwrap_or(Value::Null),
@@ -154,10 +163,10 @@ pub fn answer(form: Form, uid: &str, review: &Value, mutating: bool) -> anyhow::
 }
 
 /// Validates a v1 response: its UID, its type, and the consistency of its patch fields.
-fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> anyhow::Result<()> {
-    let found = response["uid"].as_str().unwrap_or_default();
-    if found != uid {
-        bail!("expected response.uid={uid:?}, got {found:?}");
+fn validate_v1(uid: &str, review: &Value, response: &Value, mutating: bool) -> anyhow::Result<()> {
+    let actual_uid = response["uid"].as_str().unwrap_or_default();
+    if actual_uid != uid {
+        bail!("expected response.uid={uid:?}, got {actual_uid:?}");
     }
     let version = review["apiVersion"].as_str().unwrap_or_default();
     let kind = review["kind"].as_str().unwrap_or_default();
@@ -192,7 +201,7 @@ fn check(uid: &str, review: &Value, response: &Value, mutating: bool) -> anyhow:
 
 /// Builds the Status for a webhook's denial.
 #[must_use]
-pub fn refusal(webhook: &str, result: &Value) -> Status {
+pub fn denial_status(webhook: &str, result: &Value) -> Status {
     let mut status: Status = serde_json::from_value(result.clone()).unwrap_or_default();
     status.kind = "Status".into();
     status.api_version = "v1".into();
@@ -225,14 +234,14 @@ mod tests {
 
     #[test]
     fn valid_responses_are_parsed_and_invalid_ones_rejected() {
-        let good = answer(
-            Form::V1,
+        let valid = parse_response(
+            ReviewVersion::V1,
             "1",
             &reply(json!({"uid": "1", "allowed": true, "patch": "W10=", "patchType": "JSONPatch"})),
             true,
         )
         .unwrap();
-        assert!(good.allowed && good.patch == b"[]");
+        assert!(valid.allowed && valid.patch == b"[]");
         for (response, mutating, expected) in [
             (json!({"uid": "2"}), true, "expected response.uid=\"1\", got \"2\""),
             (json!(null), true, "webhook response was absent"),
@@ -248,7 +257,9 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                answer(Form::V1, "1", &reply(response), mutating).unwrap_err().to_string(),
+                parse_response(ReviewVersion::V1, "1", &reply(response), mutating)
+                    .unwrap_err()
+                    .to_string(),
                 expected
             );
         }
@@ -256,18 +267,23 @@ mod tests {
 
     #[test]
     fn v1beta1_is_negotiated_and_validated_leniently() {
-        let form = |versions: &[&str]| Form::of(&json!({ "admissionReviewVersions": versions }));
+        let review_version = |versions: &[&str]| {
+            ReviewVersion::negotiate(&json!({ "admissionReviewVersions": versions }))
+        };
         assert_eq!(
-            [form(&["v2", "v1beta1", "v1"]), form(&["v1", "v1beta1"])],
-            [Form::V1Beta1, Form::V1]
+            [review_version(&["v2", "v1beta1", "v1"]), review_version(&["v1", "v1beta1"])],
+            [ReviewVersion::V1Beta1, ReviewVersion::V1]
         );
         let response = json!({"response": {"allowed": true, "patch": "W10="}});
-        assert_eq!(answer(Form::V1Beta1, "1", &response, true).unwrap().patch, b"[]");
+        assert_eq!(
+            parse_response(ReviewVersion::V1Beta1, "1", &response, true).unwrap().patch,
+            b"[]"
+        );
     }
 
     #[test]
     fn denial_messages_match_upstream() {
-        let message = |result: Value| refusal("w", &result).message;
+        let message = |result: Value| denial_status("w", &result).message;
         assert_eq!(
             message(Value::Null),
             "admission webhook \"w\" denied the request without explanation"
@@ -276,11 +292,11 @@ mod tests {
             message(json!({"reason": "Bad"})),
             "admission webhook \"w\" denied the request: Bad"
         );
-        let status = refusal("w", &json!({"message": "no", "code": 418}));
+        let status = denial_status("w", &json!({"message": "no", "code": 418}));
         assert_eq!(
             (status.message.as_str(), status.code),
             ("admission webhook \"w\" denied the request: no", 418)
         );
-        assert_eq!(refusal("w", &json!({"code": 200})).code, 400);
+        assert_eq!(denial_status("w", &json!({"code": 200})).code, 400);
     }
 }

@@ -11,15 +11,15 @@ use super::*;
 use crate::auth::{reviews, token_request};
 
 /// Objects by plural and name. The cache is empty, so every lookup reads the store.
-struct Fixed(BTreeMap<(&'static str, &'static str), Value>);
+struct FakeObjects(BTreeMap<(&'static str, &'static str), Value>);
 
 #[async_trait]
-impl Objects for Fixed {
-    fn cached(&self, _key: &ResourceKey, _namespace: &str, _name: &str) -> Option<Value> {
+impl Objects for FakeObjects {
+    fn get_cached(&self, _key: &ResourceKey, _namespace: &str, _name: &str) -> Option<Value> {
         None
     }
 
-    async fn fresh(
+    async fn get_latest(
         &self,
         key: &ResourceKey,
         _namespace: &str,
@@ -28,7 +28,7 @@ impl Objects for Fixed {
         Ok(self.0.get(&(key.plural, name)).cloned())
     }
 
-    async fn label(
+    async fn set_label(
         &self,
         _key: &ResourceKey,
         _object: &Value,
@@ -45,11 +45,11 @@ fn authenticator(objects: &[(&'static str, &'static str, Value)]) -> Authenticat
         Arc::new(keys),
         "https://issuer".into(),
         Vec::new(),
-        Arc::new(fixed(objects)),
+        Arc::new(fake_objects(objects)),
     )
 }
 
-fn account() -> (&'static str, &'static str, Value) {
+fn service_account() -> (&'static str, &'static str, Value) {
     (
         "serviceaccounts",
         "builder",
@@ -57,8 +57,8 @@ fn account() -> (&'static str, &'static str, Value) {
     )
 }
 
-fn pod(uid: &str, account: &str) -> (&'static str, &'static str, Value) {
-    let spec = json!({"serviceAccountName": account, "nodeName": "n"});
+fn pod(uid: &str, service_account: &str) -> (&'static str, &'static str, Value) {
+    let spec = json!({"serviceAccountName": service_account, "nodeName": "n"});
     (
         "pods",
         "web",
@@ -89,17 +89,17 @@ fn bearer(token: &str) -> HeaderMap {
 #[tokio::test]
 async fn requested_token_is_valid_until_expiry() {
     let authenticator = authenticator(&[
-        account(),
+        service_account(),
         pod("2", "builder"),
         ("nodes", "n", json!({"metadata": {"uid": "3"}})),
     ]);
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": "2"});
-    let answer =
+    let response =
         request(&authenticator, json!({"expirationSeconds": 3607, "boundObjectRef": reference}))
             .await
             .unwrap();
-    assert_eq!(answer["status"]["expirationTimestamp"], "2026-01-01T01:00:07Z");
-    let headers = bearer(answer["status"]["token"].as_str().unwrap());
+    assert_eq!(response["status"]["expirationTimestamp"], "2026-01-01T01:00:07Z");
+    let headers = bearer(response["status"]["token"].as_str().unwrap());
     let user = authenticator
         .authenticate(&Peer::default(), "/", &headers, at("2026-01-01T01:00:06Z"))
         .await
@@ -116,11 +116,11 @@ async fn requested_token_is_valid_until_expiry() {
 
 #[tokio::test]
 async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
-    let known = authenticator(&[account(), pod("2", "builder")]);
-    let authenticator = known.with(&Settings::default());
+    let base = authenticator(&[service_account(), pod("2", "builder")]);
+    let authenticator = base.with(&Settings::default());
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web"});
     let late = at("2026-01-01T02:00:07Z");
-    for (audiences, seconds, is_known) in [
+    for (audiences, seconds, is_accepted) in [
         (json!(null), 3607, true),
         (json!(null), 3600, false),
         (json!(["https://issuer", "vault"]), 3607, false),
@@ -130,38 +130,43 @@ async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
             "boundObjectRef": reference,
             "audiences": audiences,
         });
-        let answer = request(&authenticator, spec).await.unwrap();
+        let response = request(&authenticator, spec).await.unwrap();
         assert!(
-            answer["status"]["expirationTimestamp"]
+            response["status"]["expirationTimestamp"]
                 .as_str()
                 .unwrap()
                 .starts_with("2026-01-01T01:00:0"),
             "the reported expiry is one hour, so that kubelets renew the token"
         );
-        let headers = bearer(answer["status"]["token"].as_str().unwrap());
-        let found = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
-        let note = found.map(|found| found.notes.0);
+        let headers = bearer(response["status"]["token"].as_str().unwrap());
+        let authenticated = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
+        let annotations = authenticated.map(|authenticated| authenticated.notes.0);
         let expected_text =
             "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600"
                 .to_owned();
-        let expected =
-            if is_known { Ok(vec![(STALE, expected_text)]) } else { Err(Status::unauthorized()) };
-        assert_eq!(note, expected, "{audiences} {seconds}");
+        let expected = if is_accepted {
+            Ok(vec![(STALE_TOKEN_ANNOTATION, expected_text)])
+        } else {
+            Err(Status::unauthorized())
+        };
+        assert_eq!(annotations, expected, "{audiences} {seconds}");
     }
 }
 
 #[tokio::test]
 async fn token_is_invalidated_when_bound_object_is_deleted() {
-    let mut authenticator = authenticator(&[account(), pod("2", "builder")]);
+    let mut authenticator = authenticator(&[service_account(), pod("2", "builder")]);
     let reference = json!({"kind": "Pod", "name": "web"});
-    let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
-    let headers = bearer(answer["status"]["token"].as_str().unwrap());
+    let response = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
+    let headers = bearer(response["status"]["token"].as_str().unwrap());
     let now = at("2026-01-01T00:00:10Z");
     assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
-    for objects in
-        [vec![account()], vec![account(), pod("4", "builder")], vec![pod("2", "builder")]]
-    {
-        authenticator.objects = Arc::new(Fixed(
+    for objects in [
+        vec![service_account()],
+        vec![service_account(), pod("4", "builder")],
+        vec![pod("2", "builder")],
+    ] {
+        authenticator.objects = Arc::new(FakeObjects(
             objects.into_iter().map(|(plural, name, object)| ((plural, name), object)).collect(),
         ));
         assert_eq!(
@@ -173,9 +178,9 @@ async fn token_is_invalidated_when_bound_object_is_deleted() {
 
 #[tokio::test]
 async fn token_from_former_issuer_is_accepted() {
-    let mut authenticator = authenticator(&[account()]);
-    let answer = request(&authenticator, json!({})).await.unwrap();
-    let headers = bearer(answer["status"]["token"].as_str().unwrap());
+    let mut authenticator = authenticator(&[service_account()]);
+    let response = request(&authenticator, json!({})).await.unwrap();
+    let headers = bearer(response["status"]["token"].as_str().unwrap());
     let now = at("2026-01-01T00:00:10Z");
     authenticator.issuer = "https://new".into();
     authenticator.audiences = vec!["https://new".into()];
@@ -187,13 +192,13 @@ async fn token_from_former_issuer_is_accepted() {
         Settings { former_issuers: vec!["https://issuer".into()], ..Settings::default() };
     let authenticator = authenticator.with(&settings);
     assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
-    let answer = request(&authenticator, json!({})).await.unwrap();
-    assert_eq!(answer["spec"]["audiences"], json!(["https://new", "https://issuer"]));
+    let response = request(&authenticator, json!({})).await.unwrap();
+    assert_eq!(response["spec"]["audiences"], json!(["https://new", "https://issuer"]));
 }
 
 #[tokio::test]
 async fn invalid_token_requests_are_rejected() {
-    let authenticator = authenticator(&[account(), pod("2", "other")]);
+    let authenticator = authenticator(&[service_account(), pod("2", "other")]);
     let pod = |uid: &str| json!({"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": uid});
     let cases = [
         (
@@ -226,14 +231,14 @@ async fn invalid_token_requests_are_rejected() {
 
 #[tokio::test]
 async fn no_credentials_is_anonymous_and_certificate_takes_precedence() {
-    let authenticator = authenticator(&[account()]);
+    let authenticator = authenticator(&[service_account()]);
     let now = at("2026-01-01T00:00:00Z");
-    let nothing = authenticator
+    let anonymous = authenticator
         .authenticate(&Peer::default(), "/", &HeaderMap::new(), now)
         .await
         .unwrap()
         .user;
-    assert_eq!(*nothing, UserInfo::anonymous());
+    assert_eq!(*anonymous, UserInfo::anonymous());
     assert_eq!(
         authenticator.authenticate(&Peer::default(), "/", &bearer("x"), now).await,
         Err(Status::unauthorized())
@@ -255,20 +260,25 @@ async fn no_credentials_is_anonymous_and_certificate_takes_precedence() {
 #[tokio::test]
 async fn certificate_expiry_is_enforced_on_open_connections() {
     let front_proxy = Some(Arc::new(FrontProxy::default()));
-    let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
+    let authenticator = authenticator(&[service_account()]).with_front_proxy(front_proxy);
     let admin = UserInfo::authenticated("admin", [""; 0]);
-    let ends = Some(at("2026-01-01T00:00:00Z"));
-    let peer = Peer { user: Some(admin.into()), is_front_proxy: true, is_untrusted: false, ends };
-    let named = HeaderMap::from_iter([(
+    let expires_at = Some(at("2026-01-01T00:00:00Z"));
+    let peer = Peer {
+        user: Some(admin.into()),
+        is_front_proxy: true,
+        is_untrusted: false,
+        ends: expires_at,
+    };
+    let user_headers = HeaderMap::from_iter([(
         http::HeaderName::from_static("x-remote-user"),
         http::HeaderValue::from_static("ann"),
     )]);
-    for (headers, name) in [(HeaderMap::new(), "admin"), (named, "ann")] {
+    for (headers, name) in [(HeaderMap::new(), "admin"), (user_headers, "ann")] {
         let user = async |now: &str| {
             authenticator
                 .authenticate(&peer, "/", &headers, at(now))
                 .await
-                .map(|found| found.user.name.clone())
+                .map(|authenticated| authenticated.user.name.clone())
         };
         assert_eq!(user("2026-01-01T00:00:00Z").await, Ok(name.to_owned()));
         assert_eq!(user("2026-01-01T00:00:01Z").await, Err(Status::unauthorized()));
@@ -280,23 +290,25 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
         .authenticate(&peer, "/", &HeaderMap::new(), at("2025-12-31T23:15:00Z"))
         .await
         .unwrap();
-    let page = kontiki_metrics::text(&registry).unwrap();
+    let exposition = kontiki_metrics::text(&registry).unwrap();
     assert!(
-        page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"1800.0\"} 1"),
-        "{page}"
+        exposition
+            .contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"1800.0\"} 1"),
+        "{exposition}"
     );
     assert!(
-        page.contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"3600.0\"} 2"),
-        "{page}"
+        exposition
+            .contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"3600.0\"} 2"),
+        "{exposition}"
     );
 }
 
 #[tokio::test]
 async fn web_socket_subprotocol_token_authenticates() {
-    let authenticator = authenticator(&[account()]);
-    let answer = request(&authenticator, json!({})).await.unwrap();
-    let token =
-        base64::prelude::BASE64_URL_SAFE_NO_PAD.encode(answer["status"]["token"].as_str().unwrap());
+    let authenticator = authenticator(&[service_account()]);
+    let response = request(&authenticator, json!({})).await.unwrap();
+    let token = base64::prelude::BASE64_URL_SAFE_NO_PAD
+        .encode(response["status"]["token"].as_str().unwrap());
     let token = format!("base64url.bearer.authorization.k8s.io.{token}");
     let now = at("2026-01-01T00:00:10Z");
     for (protocols, name) in [
@@ -307,10 +319,13 @@ async fn web_socket_subprotocol_token_authenticates() {
             (header::UPGRADE, "websocket".parse().unwrap()),
             (header::SEC_WEBSOCKET_PROTOCOL, protocols.parse().unwrap()),
         ];
-        let found = authenticator
+        let authenticated = authenticator
             .authenticate(&Peer::default(), "/", &HeaderMap::from_iter(headers), now)
             .await;
-        assert_eq!(found.ok().map(|found| found.user.name.clone()).as_deref(), name);
+        assert_eq!(
+            authenticated.ok().map(|authenticated| authenticated.user.name.clone()).as_deref(),
+            name
+        );
     }
 }
 
@@ -320,16 +335,16 @@ async fn anonymous_access_can_be_limited_to_paths() {
         Settings { anonymous: Anonymous::Paths(vec!["/livez".into()]), ..Settings::default() };
     let authenticator = authenticator(&[]).with(&settings);
     let now = at("2026-01-01T00:00:00Z");
-    for (path, is_let_in) in [("/livez", true), ("/livez/ping", false), ("/api", false)] {
-        let found =
+    for (path, is_allowed) in [("/livez", true), ("/livez/ping", false), ("/api", false)] {
+        let authenticated =
             authenticator.authenticate(&Peer::default(), path, &HeaderMap::new(), now).await;
-        assert_eq!(found.is_ok(), is_let_in, "{path}");
+        assert_eq!(authenticated.is_ok(), is_allowed, "{path}");
     }
 }
 
 #[tokio::test]
 async fn token_review_checks_token_and_audiences() {
-    let authenticator = authenticator(&[account()]);
+    let authenticator = authenticator(&[service_account()]);
     let now = at("2026-01-01T00:00:00Z");
     let token =
         request(&authenticator, json!({"audiences": ["vault"]})).await.unwrap()["status"]["token"]
@@ -342,10 +357,10 @@ async fn token_review_checks_token_and_audiences() {
     for (spec, authenticated, audiences) in cases {
         let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
         let user = UserInfo::anonymous();
-        let answer =
+        let response =
             reviews::answer(&authenticator, &key, &user, json!({"spec": spec}), now).await.unwrap();
-        assert_eq!(answer["status"]["authenticated"].as_bool().unwrap_or(false), authenticated);
-        assert_eq!(answer["status"]["audiences"], audiences);
+        assert_eq!(response["status"]["authenticated"].as_bool().unwrap_or(false), authenticated);
+        assert_eq!(response["status"]["audiences"], audiences);
     }
     assert_eq!(resources::SERVICE_ACCOUNTS.plural, "serviceaccounts");
 }
@@ -353,9 +368,9 @@ async fn token_review_checks_token_and_audiences() {
 #[tokio::test]
 async fn user_headers_are_trusted_only_from_front_proxy() {
     let front_proxy = Some(Arc::new(FrontProxy::default()));
-    let authenticator = authenticator(&[account()]).with_front_proxy(front_proxy);
+    let authenticator = authenticator(&[service_account()]).with_front_proxy(front_proxy);
     let now = at("2026-01-01T00:00:00Z");
-    let named = HeaderMap::from_iter([(
+    let user_headers = HeaderMap::from_iter([(
         http::HeaderName::from_static("x-remote-user"),
         http::HeaderValue::from_static("ann"),
     )]);
@@ -364,21 +379,21 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
         authenticator
             .authenticate(peer, "/", headers, now)
             .await
-            .map(|found| found.user.name.clone())
+            .map(|authenticated| authenticated.user.name.clone())
     };
-    assert_eq!(user(&proxy, &named).await.unwrap(), "ann");
+    assert_eq!(user(&proxy, &user_headers).await.unwrap(), "ann");
     assert_eq!(user(&proxy, &HeaderMap::new()).await, Err(Status::unauthorized()));
     let admin =
         Peer { user: Some(UserInfo::authenticated("admin", [""; 0]).into()), ..Peer::default() };
-    assert_eq!(user(&admin, &named).await.unwrap(), "admin");
-    assert_eq!(user(&Peer::default(), &named).await.unwrap(), "system:anonymous");
+    assert_eq!(user(&admin, &user_headers).await.unwrap(), "admin");
+    assert_eq!(user(&Peer::default(), &user_headers).await.unwrap(), "system:anonymous");
     let both = Peer { is_front_proxy: true, ..admin };
     assert_eq!(
-        user(&both, &named).await.unwrap(),
+        user(&both, &user_headers).await.unwrap(),
         "ann",
         "the headers take precedence if one CA signs both users and the front proxy"
     );
-    let mut headers = named;
+    let mut headers = user_headers;
     authenticator.clear_headers(&mut headers);
     assert!(headers.is_empty());
 }
@@ -392,14 +407,14 @@ async fn static_token_is_valid_only_for_api_server_audiences() {
         authenticator
             .authenticate(&Peer::default(), "/api", &bearer(token), now)
             .await
-            .map(|found| found.user)
+            .map(|authenticated| authenticated.user)
     };
     let ann = user("secret").await.unwrap();
     assert!(ann.name == "ann" && ann.is_in("admins"));
     assert_eq!(user("secrets").await.unwrap_err().code, 401);
-    for (audiences, is_good) in [(json!([]), true), (json!(["elsewhere"]), false)] {
+    for (audiences, is_valid) in [(json!([]), true), (json!(["elsewhere"]), false)] {
         let review = json!({"spec": {"token": "secret", "audiences": audiences}});
-        let answer = reviews::answer(
+        let response = reviews::answer(
             &authenticator,
             &kontiki_api::registry::reviews::TOKEN_REVIEWS,
             &ann,
@@ -408,29 +423,29 @@ async fn static_token_is_valid_only_for_api_server_audiences() {
         )
         .await
         .unwrap();
-        assert_eq!(answer["status"]["user"]["username"] == "ann", is_good, "{answer}");
+        assert_eq!(response["status"]["user"]["username"] == "ann", is_valid, "{response}");
     }
 }
 
 /// Separate contents for the cache and the store, in that order.
-struct Apart(Fixed, Fixed);
+struct SplitObjects(FakeObjects, FakeObjects);
 
 #[async_trait]
-impl Objects for Apart {
-    fn cached(&self, key: &ResourceKey, _namespace: &str, name: &str) -> Option<Value> {
+impl Objects for SplitObjects {
+    fn get_cached(&self, key: &ResourceKey, _namespace: &str, name: &str) -> Option<Value> {
         self.0.0.get(&(key.plural, name)).cloned()
     }
 
-    async fn fresh(
+    async fn get_latest(
         &self,
         key: &ResourceKey,
         namespace: &str,
         name: &str,
     ) -> Result<Option<Value>, Status> {
-        self.1.fresh(key, namespace, name).await
+        self.1.get_latest(key, namespace, name).await
     }
 
-    async fn label(
+    async fn set_label(
         &self,
         _key: &ResourceKey,
         _object: &Value,
@@ -440,22 +455,25 @@ impl Objects for Apart {
     }
 }
 
-fn fixed(objects: &[(&'static str, &'static str, Value)]) -> Fixed {
-    Fixed(objects.iter().map(|(plural, name, object)| ((*plural, *name), object.clone())).collect())
+fn fake_objects(objects: &[(&'static str, &'static str, Value)]) -> FakeObjects {
+    FakeObjects(
+        objects.iter().map(|(plural, name, object)| ((*plural, *name), object.clone())).collect(),
+    )
 }
 
 #[tokio::test]
 async fn token_request_ignores_stale_cache() {
     let mut authenticator = authenticator(&[]);
     let recreated = ("serviceaccounts", "builder", json!({"metadata": {"uid": "5"}}));
-    authenticator.objects = Arc::new(Apart(
-        fixed(&[account(), pod("2", "builder")]),
-        fixed(&[recreated, pod("6", "builder")]),
+    authenticator.objects = Arc::new(SplitObjects(
+        fake_objects(&[service_account(), pod("2", "builder")]),
+        fake_objects(&[recreated, pod("6", "builder")]),
     ));
     let reference = json!({"kind": "Pod", "name": "web", "uid": "6"});
-    let answer = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
-    assert_eq!(answer["metadata"]["uid"], "5");
-    authenticator.objects = Arc::new(Apart(fixed(&[account()]), fixed(&[])));
+    let response = request(&authenticator, json!({"boundObjectRef": reference})).await.unwrap();
+    assert_eq!(response["metadata"]["uid"], "5");
+    authenticator.objects =
+        Arc::new(SplitObjects(fake_objects(&[service_account()]), fake_objects(&[])));
     assert_eq!(request(&authenticator, json!({})).await.unwrap_err().code, 404);
 }
 
@@ -471,34 +489,36 @@ async fn token_review_accepts_bootstrap_tokens_if_enabled() {
         secret["data"][key] = json!(base64::prelude::BASE64_STANDARD.encode(value));
     }
     let mut authenticator = authenticator(&[]);
-    authenticator.objects =
-        Arc::new(Apart(fixed(&[("secrets", "bootstrap-token-abcdef", secret)]), fixed(&[])));
+    authenticator.objects = Arc::new(SplitObjects(
+        fake_objects(&[("secrets", "bootstrap-token-abcdef", secret)]),
+        fake_objects(&[]),
+    ));
     let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
     let user = UserInfo::anonymous();
-    for is_on in [true, false] {
-        authenticator.bootstrap_tokens = is_on;
+    for is_enabled in [true, false] {
+        authenticator.bootstrap_tokens = is_enabled;
         let review = json!({"spec": {"token": "abcdef.0123456789abcdef"}});
-        let answer = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH)
+        let response = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH)
             .await
             .unwrap();
         assert_eq!(
-            answer["status"]["user"]["username"] == "system:bootstrap:abcdef",
-            is_on,
-            "{answer}"
+            response["status"]["user"]["username"] == "system:bootstrap:abcdef",
+            is_enabled,
+            "{response}"
         );
     }
 }
 
 #[tokio::test]
 async fn corrupted_token_is_rejected() {
-    let authenticator = authenticator(&[account()]);
-    let answer = request(&authenticator, json!({})).await.unwrap();
-    let valid = answer["status"]["token"].as_str().unwrap();
+    let authenticator = authenticator(&[service_account()]);
+    let response = request(&authenticator, json!({})).await.unwrap();
+    let valid = response["status"]["token"].as_str().unwrap();
     let now = at("2026-01-01T00:00:10Z");
     assert!(authenticator.token(valid, authenticator.audiences(), now).await.is_ok());
     for bytes in crate::testing::corruption::corrupted_copies(valid.as_bytes(), 150) {
         let token = String::from_utf8_lossy(&bytes);
-        let refusal = authenticator.token(&token, authenticator.audiences(), now).await.err();
-        assert_eq!(refusal, Some(TokenError::invalid("invalid bearer token")), "{token}");
+        let error = authenticator.token(&token, authenticator.audiences(), now).await.err();
+        assert_eq!(error, Some(TokenError::invalid("invalid bearer token")), "{token}");
     }
 }

@@ -44,10 +44,11 @@ impl CaBundle {
     pub(super) fn has_signed(
         &self,
         leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> bool {
-        self.verifier.verify_client_cert(leaf, others, now).is_ok() || self.has_signed_v1(leaf, now)
+        self.verifier.verify_client_cert(leaf, intermediates, now).is_ok()
+            || self.has_signed_v1(leaf, now)
     }
 
     /// Verifies an X.509 v1 certificate, which rustls rejects but Kubernetes accepts;
@@ -56,10 +57,10 @@ impl CaBundle {
     fn has_signed_v1(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
         let Ok(now) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else { return false };
-        let is_signed_by = |authority: &CertificateDer<'_>| {
-            X509Certificate::from_der(authority).is_ok_and(|(_, authority)| {
-                authority.subject().as_raw() == leaf.issuer().as_raw()
-                    && leaf.verify_signature(Some(authority.public_key())).is_ok()
+        let is_signed_by = |ca: &CertificateDer<'_>| {
+            X509Certificate::from_der(ca).is_ok_and(|(_, ca)| {
+                ca.subject().as_raw() == leaf.issuer().as_raw()
+                    && leaf.verify_signature(Some(ca.public_key())).is_ok()
             })
         };
         leaf.version() == X509Version::V1

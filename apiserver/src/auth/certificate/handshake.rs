@@ -14,25 +14,25 @@ use super::ca::CaBundle;
 
 /// Accepts any certificate; the chain is verified after the handshake.
 #[derive(Debug)]
-pub(super) struct Handshake {
+pub(super) struct HandshakeVerifier {
     /// The CAs advertised to clients.
-    known: CaBundle,
+    advertised_cas: CaBundle,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Handshake {
-    pub(super) fn new(known: CaBundle, provider: &CryptoProvider) -> Self {
-        Self { known, algorithms: provider.signature_verification_algorithms }
+impl HandshakeVerifier {
+    pub(super) fn new(advertised_cas: CaBundle, provider: &CryptoProvider) -> Self {
+        Self { advertised_cas, algorithms: provider.signature_verification_algorithms }
     }
 }
 
-impl ClientCertVerifier for Handshake {
+impl ClientCertVerifier for HandshakeVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.known.verifier().root_hint_subjects()
+        self.advertised_cas.verifier().root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -50,7 +50,7 @@ impl ClientCertVerifier for Handshake {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.known.verifier().verify_tls12_signature(message, certificate, signature)
+        self.advertised_cas.verifier().verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -66,6 +66,6 @@ impl ClientCertVerifier for Handshake {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.known.verifier().supported_verify_schemes()
+        self.advertised_cas.verifier().supported_verify_schemes()
     }
 }

@@ -26,11 +26,11 @@ use x509_parser::{
 pub use self::ciphers::accept;
 pub use self::reload::{CaFiles, ReloadingTls, Serving};
 pub use self::sni::{SniCertificate, SniResolver};
-use self::{ca::CaBundle, handshake::Handshake};
+use self::{ca::CaBundle, handshake::HandshakeVerifier};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
 
 /// OID of the subject attribute that holds the user's UID.
-const UID: [u64; 8] = [1, 3, 6, 1, 4, 1, 57_683, 2];
+const UID_OID: [u64; 8] = [1, 3, 6, 1, 4, 1, 57_683, 2];
 
 /// A TLS configuration error.
 #[derive(Debug, thiserror::Error)]
@@ -54,16 +54,20 @@ pub enum TlsError {
 pub struct Tls {
     pub config: Arc<ServerConfig>,
     /// Verifies client certificates after the handshake.
+    #[deprecated(note = "clients=>client_verifier")]
     pub clients: Clients,
     /// Client CA bundle, as PEM; empty if none is configured.
+    #[deprecated(note = "client_authority=>client_ca")]
     pub client_authority: Arc<[u8]>,
 }
 
 /// Classifies clients as users or front proxies by the CA that signed their certificate.
 #[derive(Clone)]
+#[deprecated(note = "Clients=>ClientVerifier")]
 pub struct Clients(Arc<TrustedCas>);
 
 struct TrustedCas {
+    #[deprecated(note = "users=>client_ca")]
     users: Option<CaBundle>,
     front_proxy: Option<(CaBundle, Arc<FrontProxy>)>,
 }
@@ -78,51 +82,55 @@ pub struct Peer {
     /// Whether the client presented a certificate that fails verification against the client CA.
     pub is_untrusted: bool,
     /// The earliest expiry time in the presented chain.
+    #[deprecated(note = "ends=>expires_at")]
     pub ends: Option<Timestamp>,
 }
 
 impl Peer {
     /// Whether the certificate has expired; a connection can outlive it.
     #[must_use]
+    #[deprecated(note = "has_ended=>has_expired")]
     pub fn has_ended(&self, now: Timestamp) -> bool {
-        self.ends.is_some_and(|ends| now > ends)
+        self.ends.is_some_and(|expires_at| now > expires_at)
     }
 }
 
 /// Configures TLS 1.3 and, unless disabled, TLS 1.2, with HTTP/2 and HTTP/1.1. Requests client
-/// certificates if there is a client CA (`users`, as PEM) or a front proxy CA.
+/// certificates if there is a client CA (`client_ca`, as PEM) or a front proxy CA.
 pub fn server_config(
-    users: Option<&[u8]>,
+    client_ca: Option<&[u8]>,
     front_proxy: Option<Arc<FrontProxy>>,
     serving: &Serving,
 ) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
-    let authority =
+    let parse_bundle =
         |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
-    let proxies = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
+    let front_proxy_ca = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
     // Advertise both CAs, because clients use this list to select a certificate.
-    let both: Vec<&[u8]> = users.into_iter().chain(proxies).collect();
+    let bundles: Vec<&[u8]> = client_ca.into_iter().chain(front_proxy_ca).collect();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(versions)?;
-    let builder = if both.is_empty() {
+    let builder = if bundles.is_empty() {
         builder.with_no_client_auth()
     } else {
-        builder.with_client_cert_verifier(Arc::new(Handshake::new(
-            CaBundle::new(&both, &provider)?,
+        builder.with_client_cert_verifier(Arc::new(HandshakeVerifier::new(
+            CaBundle::new(&bundles, &provider)?,
             &provider,
         )))
     };
     let mut config = builder.with_cert_resolver(Arc::clone(&serving.resolver));
     config.ignore_client_order = true;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let authorities =
-        TrustedCas { users: authority(users)?, front_proxy: authority(proxies)?.zip(front_proxy) };
+    let cas = TrustedCas {
+        users: parse_bundle(client_ca)?,
+        front_proxy: parse_bundle(front_proxy_ca)?.zip(front_proxy),
+    };
     Ok(Tls {
         config: Arc::new(config),
-        clients: Clients(Arc::new(authorities)),
-        client_authority: users.unwrap_or_default().into(),
+        clients: Clients(Arc::new(cas)),
+        client_authority: client_ca.unwrap_or_default().into(),
     })
 }
 
@@ -130,21 +138,21 @@ impl Clients {
     /// The request header authentication settings, if configured.
     #[must_use]
     pub fn front_proxy(&self) -> Option<&Arc<FrontProxy>> {
-        self.0.front_proxy.as_ref().map(|(_, known)| known)
+        self.0.front_proxy.as_ref().map(|(_, settings)| settings)
     }
 
     /// Verifies a client's chain. The handshake must already have proven possession of its private
     /// key.
     #[must_use]
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
-        let Some((leaf, others)) = chain.split_first() else { return Peer::default() };
+        let Some((leaf, intermediates)) = chain.split_first() else { return Peer::default() };
         let is_user =
-            self.0.users.as_ref().is_some_and(|authority| authority.has_signed(leaf, others, now));
-        let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(authority, front_proxy)| {
-            authority.has_signed(leaf, others, now) && is_allowed(leaf, &front_proxy.allowed_names)
+            self.0.users.as_ref().is_some_and(|ca| ca.has_signed(leaf, intermediates, now));
+        let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(ca, front_proxy)| {
+            ca.has_signed(leaf, intermediates, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
         // Ignore certificates that have already expired: they are not part of the verified path.
-        let ends = chain
+        let expires_at = chain
             .iter()
             .filter_map(end)
             .filter(|end| end.as_second() >= now.as_secs().cast_signed())
@@ -153,12 +161,13 @@ impl Clients {
             user: if is_user { user(leaf).map(Arc::new) } else { None },
             is_front_proxy,
             is_untrusted: !is_user,
-            ends,
+            ends: expires_at,
         }
     }
 }
 
 /// A certificate's expiry time; `None` if it never expires (`notAfter` is the last second of 9999).
+#[deprecated(note = "end=>not_after")]
 fn end(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
@@ -189,7 +198,7 @@ pub fn user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
         return None;
     }
     let mut user = UserInfo::authenticated(name, groups);
-    let attribute = Oid::from(&UID).ok()?;
+    let attribute = Oid::from(&UID_OID).ok()?;
     let mut uids = subject.iter_by_oid(&attribute);
     if let Some(uid) = uids.next() {
         user.uid = uid.as_str().ok()?.to_owned();

@@ -16,12 +16,14 @@ use super::{FrontProxy, Tls, TlsError, server_config};
 /// Paths of the PEM CA bundles.
 pub struct CaFiles {
     /// The client CA; `None` disables client certificate authentication.
+    #[deprecated(note = "users=>client_ca")]
     pub users: Option<PathBuf>,
     /// The front proxy CA and the other request header settings.
     pub front_proxy: Option<(PathBuf, Arc<FrontProxy>)>,
 }
 
 /// TLS settings that do not depend on the CA files.
+#[deprecated(note = "Serving=>ServingOptions")]
 pub struct Serving {
     /// Provides the serving certificate.
     pub resolver: Arc<dyn ResolvesServerCert>,
@@ -35,16 +37,20 @@ pub struct Serving {
 pub struct ReloadingTls(Reloading<Tls>);
 
 impl CaFiles {
+    #[deprecated(note = "tls=>load")]
     fn tls(&self, serving: &Serving) -> Result<Tls, TlsError> {
         let read = |path: &Path| {
             std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error))
         };
-        let front_proxy = self.front_proxy.as_ref().map(|(path, known)| {
-            let authority = String::from_utf8_lossy(&read(path)?).into_owned();
-            Ok::<_, TlsError>(Arc::new(FrontProxy { authority, ..FrontProxy::clone(known) }))
+        let front_proxy = self.front_proxy.as_ref().map(|(path, settings)| {
+            let ca_bundle = String::from_utf8_lossy(&read(path)?).into_owned();
+            Ok::<_, TlsError>(Arc::new(FrontProxy {
+                authority: ca_bundle,
+                ..FrontProxy::clone(settings)
+            }))
         });
-        let users = self.users.as_deref().map(read).transpose()?;
-        server_config(users.as_deref(), front_proxy.transpose()?, serving)
+        let client_ca = self.users.as_deref().map(read).transpose()?;
+        server_config(client_ca.as_deref(), front_proxy.transpose()?, serving)
     }
 }
 
@@ -62,6 +68,7 @@ impl ReloadingTls {
 
     /// Returns the configuration for a new connection, reloading it if the files changed.
     #[must_use]
+    #[deprecated(note = "now=>current")]
     pub fn now(&self) -> Tls {
         Tls::clone(&self.0.now())
     }

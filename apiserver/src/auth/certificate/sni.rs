@@ -29,26 +29,29 @@ pub struct SniCertificate {
 #[derive(Debug)]
 pub struct SniResolver {
     /// The default certificate, for unmatched names and clients without SNI.
+    #[deprecated(note = "usual=>default")]
     pub usual: Arc<ReloadingCert>,
     /// Certificates for specific names. Configured names take precedence over a certificate's own
     /// names; among equal matches, the first certificate wins.
+    #[deprecated(note = "others=>named")]
     pub others: Vec<SniCertificate>,
 }
 
 impl SniResolver {
-    fn of(&self, name: &str) -> Arc<CertifiedKey> {
+    fn select(&self, name: &str) -> Arc<CertifiedKey> {
         let others: Vec<_> =
             self.others.iter().map(|other| (other.identity.now(), &other.names)).collect();
-        let star = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
-        for wanted in [name, star.as_str()] {
-            let is_wanted = |name: &String| name.eq_ignore_ascii_case(wanted);
-            let chosen = others.iter().find(|(_, names)| names.iter().any(is_wanted));
-            let own = || {
+        let wildcard =
+            name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
+        for pattern in [name, wildcard.as_str()] {
+            let is_match = |name: &String| name.eq_ignore_ascii_case(pattern);
+            let by_configured_name = others.iter().find(|(_, names)| names.iter().any(is_match));
+            let by_certificate_name = || {
                 others.iter().find(|(identity, names)| {
-                    names.is_empty() && names_in(identity).iter().any(is_wanted)
+                    names.is_empty() && certificate_names(identity).iter().any(is_match)
                 })
             };
-            if let Some((identity, _)) = chosen.or_else(own) {
+            if let Some((identity, _)) = by_configured_name.or_else(by_certificate_name) {
                 return Arc::clone(identity);
             }
         }
@@ -58,12 +61,12 @@ impl SniResolver {
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(hello.server_name().map_or_else(|| self.usual.now(), |name| self.of(name)))
+        Some(hello.server_name().map_or_else(|| self.usual.now(), |name| self.select(name)))
     }
 }
 
 /// A certificate's common name and DNS subject alternative names.
-fn names_in(identity: &CertifiedKey) -> Vec<String> {
+fn certificate_names(identity: &CertifiedKey) -> Vec<String> {
     let Some((_, parsed)) =
         identity.cert.first().and_then(|leaf| X509Certificate::from_der(leaf).ok())
     else {
@@ -71,8 +74,8 @@ fn names_in(identity: &CertifiedKey) -> Vec<String> {
     };
     let common = parsed.subject().iter_common_name().filter_map(|name| name.as_str().ok());
     let mut names: Vec<String> = common.map(str::to_owned).collect();
-    if let Ok(Some(further)) = parsed.subject_alternative_name() {
-        names.extend(further.value.general_names.iter().filter_map(|name| match name {
+    if let Ok(Some(sans)) = parsed.subject_alternative_name() {
+        names.extend(sans.value.general_names.iter().filter_map(|name| match name {
             GeneralName::DNSName(name) => Some((*name).to_owned()),
             _ => None,
         }));
@@ -107,7 +110,7 @@ mod tests {
             identity: identity(directory.path(), name),
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let by_name = SniResolver {
+        let resolver = SniResolver {
             usual: identity(directory.path(), "usual.example"),
             others: vec![
                 named("public.example", &[]),
@@ -115,7 +118,7 @@ mod tests {
                 named("given.example", &["public.example", "*.more.example"]),
             ],
         };
-        for (called, shown) in [
+        for (server_name, expected) in [
             ("public.example", "given.example"),
             ("a.more.example", "given.example"),
             ("a.wide.example", "*.wide.example"),
@@ -125,9 +128,9 @@ mod tests {
             ("localhost", "usual.example"),
         ] {
             assert_eq!(
-                names_in(&by_name.of(called)).last().map(String::as_str),
-                Some(shown),
-                "{called}"
+                certificate_names(&resolver.select(server_name)).last().map(String::as_str),
+                Some(expected),
+                "{server_name}"
             );
         }
     }

@@ -42,7 +42,7 @@ fn uid_is_read_from_subject_and_must_not_be_empty() {
         params.distinguished_name.push(DnType::CommonName, "ann");
         // Duplicate UIDs are not tested: rcgen keeps only one attribute of each type.
         uids.iter().for_each(|uid| {
-            params.distinguished_name.push(DnType::CustomDnType(UID.to_vec()), *uid)
+            params.distinguished_name.push(DnType::CustomDnType(UID_OID.to_vec()), *uid)
         });
         params.self_signed(&key).unwrap().der().clone()
     };
@@ -51,12 +51,12 @@ fn uid_is_read_from_subject_and_must_not_be_empty() {
     assert_eq!(user(&issue(&[])).unwrap().uid, "");
 }
 
-struct Authority {
+struct TestCa {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-impl Authority {
+impl TestCa {
     fn new(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
@@ -94,19 +94,19 @@ fn serving(resolver: Arc<dyn ResolvesServerCert>) -> Serving {
 
 #[test]
 fn front_proxy_and_user_certificates_are_not_interchangeable() {
-    let users = Authority::new("users");
-    let proxies = Authority::new("proxies");
+    let client_ca = TestCa::new("users");
+    let front_proxy_ca = TestCa::new("proxies");
     let peer = |front_proxy: Option<&[&str]>, leaf: CertificateDer<'static>| {
         let front_proxy = front_proxy.map(|names| {
             let allowed_names = names.iter().map(|name| (*name).to_owned()).collect();
             Arc::new(FrontProxy {
-                authority: proxies.pem.clone(),
+                authority: front_proxy_ca.pem.clone(),
                 allowed_names,
                 ..FrontProxy::default()
             })
         });
         let tls = server_config(
-            Some(users.pem.as_bytes()),
+            Some(client_ca.pem.as_bytes()),
             front_proxy,
             &serving(Arc::new(NoCertificate)),
         )
@@ -115,23 +115,23 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
         (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_untrusted)
     };
     let ann = || Some("ann".to_owned());
-    assert_eq!(peer(Some(&["front"]), users.leaf("ann")), (ann(), false, false));
-    assert!(!peer(Some(&["front"]), users.leaf("front")).1);
-    assert_eq!(peer(Some(&["front"]), proxies.leaf("front")), (None, true, true));
-    assert_eq!(peer(Some(&["front"]), proxies.leaf("ann")), (None, false, true));
-    assert_eq!(peer(Some(&[]), proxies.leaf("ann")), (None, true, true));
-    assert_eq!(peer(None, users.leaf("ann")), (ann(), false, false));
+    assert_eq!(peer(Some(&["front"]), client_ca.leaf("ann")), (ann(), false, false));
+    assert!(!peer(Some(&["front"]), client_ca.leaf("front")).1);
+    assert_eq!(peer(Some(&["front"]), front_proxy_ca.leaf("front")), (None, true, true));
+    assert_eq!(peer(Some(&["front"]), front_proxy_ca.leaf("ann")), (None, false, true));
+    assert_eq!(peer(Some(&[]), front_proxy_ca.leaf("ann")), (None, true, true));
+    assert_eq!(peer(None, client_ca.leaf("ann")), (ann(), false, false));
 }
 
 #[test]
 fn no_certificate_authenticates_a_user_without_client_ca() {
-    let proxies = Authority::new("proxies");
+    let front_proxy_ca = TestCa::new("proxies");
     let front_proxy =
-        Arc::new(FrontProxy { authority: proxies.pem.clone(), ..FrontProxy::default() });
+        Arc::new(FrontProxy { authority: front_proxy_ca.pem.clone(), ..FrontProxy::default() });
     for front_proxy in [None, Some(front_proxy)] {
         let tls =
             server_config(None, front_proxy.clone(), &serving(Arc::new(NoCertificate))).unwrap();
-        let peer = tls.clients.peer(&[proxies.leaf("ann")], UnixTime::now());
+        let peer = tls.clients.peer(&[front_proxy_ca.leaf("ann")], UnixTime::now());
         assert_eq!((peer.user, peer.is_front_proxy), (None, front_proxy.is_some()));
     }
     assert!(
@@ -142,79 +142,80 @@ fn no_certificate_authenticates_a_user_without_client_ca() {
 
 #[test]
 fn added_ca_applies_to_next_connection() {
-    let before = self::Authority::new("before");
-    let added = self::Authority::new("added");
+    let original = self::TestCa::new("before");
+    let added = self::TestCa::new("added");
     let directory = tempfile::tempdir().unwrap();
-    let users = directory.path().join("ca.crt");
+    let client_ca = directory.path().join("ca.crt");
     let write = |pem: &str| {
         std::fs::write(directory.path().join("new"), pem).unwrap();
-        std::fs::rename(directory.path().join("new"), &users).unwrap();
+        std::fs::rename(directory.path().join("new"), &client_ca).unwrap();
     };
-    write(&before.pem);
-    let followed = ReloadingTls::new(
-        CaFiles { users: Some(users.clone()), front_proxy: None },
+    write(&original.pem);
+    let reloading = ReloadingTls::new(
+        CaFiles { users: Some(client_ca.clone()), front_proxy: None },
         serving(Arc::new(NoCertificate)),
     )
     .unwrap();
-    let is_known = |authority: &self::Authority| {
-        !followed.now().clients.peer(&[authority.leaf("ann")], UnixTime::now()).is_untrusted
+    let is_trusted = |ca: &self::TestCa| {
+        !reloading.now().clients.peer(&[ca.leaf("ann")], UnixTime::now()).is_untrusted
     };
-    assert_eq!((is_known(&before), is_known(&added)), (true, false));
-    write(&(before.pem.clone() + &added.pem));
-    assert_eq!((is_known(&before), is_known(&added)), (true, true));
+    assert_eq!((is_trusted(&original), is_trusted(&added)), (true, false));
+    write(&(original.pem.clone() + &added.pem));
+    assert_eq!((is_trusted(&original), is_trusted(&added)), (true, true));
     // The new CA is also published to aggregated API servers.
     assert_eq!(
-        Trust::default().renewed(&followed.now()).client_authority,
-        before.pem.clone() + &added.pem
+        Trust::default().renewed(&reloading.now()).client_authority,
+        original.pem.clone() + &added.pem
     );
     write("-----BEGIN CERTIFICATE-----");
-    assert!(is_known(&added), "a partially written file revokes no access");
+    assert!(is_trusted(&added), "a partially written file revokes no access");
     write(&added.pem);
-    assert_eq!((is_known(&before), is_known(&added)), (false, true));
+    assert_eq!((is_trusted(&original), is_trusted(&added)), (false, true));
 }
 
 #[test]
 fn peer_expires_with_earliest_unexpired_certificate() {
-    let users = self::Authority::new("users");
-    let ending = |year: i32| {
+    let client_ca = self::TestCa::new("users");
+    let expiring_in = |year: i32| {
         let mut params = CertificateParams::default();
         let key = KeyPair::generate().unwrap();
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
-        params.signed_by(&key, &users.issuer).unwrap().der().clone()
+        params.signed_by(&key, &client_ca.issuer).unwrap().der().clone()
     };
     let tls =
-        server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
-    let ends = |years: &[i32]| {
-        let chain: Vec<_> = years.iter().map(|year| ending(*year)).collect();
-        tls.clients.peer(&chain, UnixTime::now()).ends.map(|ends| ends.to_string())
+        server_config(Some(client_ca.pem.as_bytes()), None, &serving(Arc::new(NoCertificate)))
+            .unwrap();
+    let expiry = |years: &[i32]| {
+        let chain: Vec<_> = years.iter().map(|year| expiring_in(*year)).collect();
+        tls.clients.peer(&chain, UnixTime::now()).ends.map(|expiry| expiry.to_string())
     };
-    assert_eq!(ends(&[2100, 2090, 2020]).as_deref(), Some("2090-01-01T00:00:00Z"));
-    assert_eq!(ends(&[]), None);
+    assert_eq!(expiry(&[2100, 2090, 2020]).as_deref(), Some("2090-01-01T00:00:00Z"));
+    assert_eq!(expiry(&[]), None);
 }
 
 /// The test CA certificate.
-const AUTHORITY: &[u8] = include_bytes!("authority.pem");
+const CA_PEM: &[u8] = include_bytes!("authority.pem");
 /// An X.509 v1 certificate for `ann`, signed by the test CA with `openssl x509 -req`, and its key.
-const FIRST_VERSION: &[u8] = include_bytes!("first_version.pem");
+const V1_CERTIFICATE_PEM: &[u8] = include_bytes!("first_version.pem");
 
 /// One certificate and its key, for either side of a handshake.
 #[derive(Debug)]
-struct Own(Arc<CertifiedKey>);
+struct FixedCertificate(Arc<CertifiedKey>);
 
-impl Own {
+impl FixedCertificate {
     fn new(certificate: CertificateDer<'static>, key: &PrivateKeyDer<'_>) -> Arc<Self> {
         let key = rustls::crypto::ring::sign::any_supported_type(key).unwrap();
         Arc::new(Self(Arc::new(CertifiedKey::new(vec![certificate], key))))
     }
 }
 
-impl ResolvesServerCert for Own {
+impl ResolvesServerCert for FixedCertificate {
     fn resolve(&self, _: rustls::server::ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
 }
 
-impl ResolvesClientCert for Own {
+impl ResolvesClientCert for FixedCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0))
     }
@@ -226,7 +227,7 @@ impl ResolvesClientCert for Own {
 
 /// Runs a handshake with the client's certificate. Returns the user name and whether the
 /// certificate is untrusted.
-fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error> {
+fn handshake(client: Arc<FixedCertificate>) -> Result<(Option<String>, bool), rustls::Error> {
     let key = KeyPair::generate().unwrap();
     let server = CertificateParams::new(vec!["localhost".to_owned()])
         .unwrap()
@@ -234,8 +235,11 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
         .unwrap()
         .der()
         .clone();
-    let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let tls = server_config(Some(AUTHORITY), None, &serving(own)).unwrap();
+    let identity = FixedCertificate::new(
+        server.clone(),
+        &PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
+    );
+    let tls = server_config(Some(CA_PEM), None, &serving(identity)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(server).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -250,9 +254,9 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
         client.write_tls(&mut sent).unwrap();
         server.read_tls(&mut sent.as_slice()).unwrap();
         server.process_new_packets()?;
-        let mut answered = Vec::new();
-        server.write_tls(&mut answered).unwrap();
-        client.read_tls(&mut answered.as_slice()).unwrap();
+        let mut reply = Vec::new();
+        server.write_tls(&mut reply).unwrap();
+        client.read_tls(&mut reply.as_slice()).unwrap();
         client.process_new_packets()?;
     }
     let peer = tls.clients.peer(server.peer_certificates().unwrap(), UnixTime::now());
@@ -261,19 +265,19 @@ fn shake_hands(client: Arc<Own>) -> Result<(Option<String>, bool), rustls::Error
 
 #[test]
 fn v1_certificate_authenticates_and_untrusted_certificate_completes_handshake() {
-    let certificate = CertificateDer::from_pem_slice(FIRST_VERSION).unwrap();
-    let key = PrivateKeyDer::from_pem_slice(FIRST_VERSION).unwrap();
+    let certificate = CertificateDer::from_pem_slice(V1_CERTIFICATE_PEM).unwrap();
+    let key = PrivateKeyDer::from_pem_slice(V1_CERTIFICATE_PEM).unwrap();
     assert_eq!(
-        shake_hands(Own::new(certificate.clone(), &key)),
+        handshake(FixedCertificate::new(certificate.clone(), &key)),
         Ok((Some("ann".to_owned()), false))
     );
 
-    let others = KeyPair::generate().unwrap();
-    let others_key = PrivateKeyDer::try_from(others.serialize_der()).unwrap();
-    let stranger = CertificateParams::default().self_signed(&others).unwrap().der().clone();
-    assert_eq!(shake_hands(Own::new(stranger, &others_key)), Ok((None, true)));
+    let other_pair = KeyPair::generate().unwrap();
+    let other_key = PrivateKeyDer::try_from(other_pair.serialize_der()).unwrap();
+    let untrusted = CertificateParams::default().self_signed(&other_pair).unwrap().der().clone();
+    assert_eq!(handshake(FixedCertificate::new(untrusted, &other_key)), Ok((None, true)));
     assert!(
-        shake_hands(Own::new(certificate, &others_key)).is_err(),
+        handshake(FixedCertificate::new(certificate, &other_key)).is_err(),
         "the handshake fails without the matching private key"
     );
 }
@@ -281,7 +285,7 @@ fn v1_certificate_authenticates_and_untrusted_certificate_completes_handshake() 
 #[tokio::test]
 async fn cipher_suite_preference_matches_kubernetes() {
     use rustls::crypto::ring::cipher_suite::{
-        TLS13_AES_128_GCM_SHA256 as SHORT, TLS13_AES_256_GCM_SHA384 as LONG,
+        TLS13_AES_128_GCM_SHA256 as AES_128, TLS13_AES_256_GCM_SHA384 as AES_256,
         TLS13_CHACHA20_POLY1305_SHA256 as CHACHA,
     };
     let key = KeyPair::generate().unwrap();
@@ -291,14 +295,17 @@ async fn cipher_suite_preference_matches_kubernetes() {
         .unwrap()
         .der()
         .clone();
-    let own = Own::new(server.clone(), &PrivateKeyDer::try_from(key.serialize_der()).unwrap());
-    let tls = server_config(None, None, &serving(own)).unwrap();
+    let identity = FixedCertificate::new(
+        server.clone(),
+        &PrivateKeyDer::try_from(key.serialize_der()).unwrap(),
+    );
+    let tls = server_config(None, None, &serving(identity)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(server).unwrap();
     for (cipher_suites, chosen) in [
-        (vec![CHACHA, LONG, SHORT], CHACHA),
-        (vec![LONG, CHACHA, SHORT], SHORT),
-        (vec![LONG], LONG),
+        (vec![CHACHA, AES_256, AES_128], CHACHA),
+        (vec![AES_256, CHACHA, AES_128], AES_128),
+        (vec![AES_256], AES_256),
     ] {
         let provider = rustls::crypto::CryptoProvider {
             cipher_suites,
@@ -310,10 +317,10 @@ async fn cipher_suite_preference_matches_kubernetes() {
         let client = tokio_rustls::TlsConnector::from(Arc::new(
             config.with_root_certificates(roots.clone()).with_no_client_auth(),
         ));
-        let (near, far) = tokio::io::duplex(1 << 16);
+        let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
         let (_, served) = tokio::try_join!(
-            client.connect("localhost".try_into().unwrap(), near),
-            accept(tls.config.clone(), far)
+            client.connect("localhost".try_into().unwrap(), client_stream),
+            accept(tls.config.clone(), server_stream)
         )
         .unwrap();
         assert_eq!(served.get_ref().1.negotiated_cipher_suite(), Some(chosen));
@@ -322,9 +329,9 @@ async fn cipher_suite_preference_matches_kubernetes() {
 
 #[test]
 fn tls_1_2_can_be_disabled() {
-    let answer = |only_tls13: bool| {
+    let handshake_error = |only_tls13: bool| {
         let tls = server_config(
-            Some(AUTHORITY),
+            Some(CA_PEM),
             None,
             &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) },
         )
@@ -345,43 +352,45 @@ fn tls_1_2_can_be_disabled() {
         server.read_tls(&mut sent.as_slice()).unwrap();
         server.process_new_packets().unwrap_err()
     };
-    assert!(matches!(answer(true), rustls::Error::PeerIncompatible(_)));
+    assert!(matches!(handshake_error(true), rustls::Error::PeerIncompatible(_)));
     // TLS 1.2 is accepted; the handshake fails later because there is no serving certificate.
-    assert!(matches!(answer(false), rustls::Error::General(_)));
+    assert!(matches!(handshake_error(false), rustls::Error::General(_)));
 }
 
 #[test]
 fn tls_1_2_uses_only_configured_and_supported_cipher_suites() {
-    let named = [
+    let names = [
         "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
         "TLS_RSA_WITH_AES_128_CBC_SHA",
     ];
     let serving = Serving {
-        cipher_suites: named.map(str::to_owned).into(),
+        cipher_suites: names.map(str::to_owned).into(),
         ..serving(Arc::new(NoCertificate))
     };
     let tls = server_config(None, None, &serving).unwrap();
-    let spoken = tls
+    let offered = tls
         .config
         .crypto_provider()
         .cipher_suites
         .iter()
         .filter_map(|suite| suite.suite().as_str());
-    let (new, old): (Vec<&str>, Vec<&str>) = spoken.partition(|name| name.starts_with("TLS13_"));
+    let (tls13, tls12): (Vec<&str>, Vec<&str>) =
+        offered.partition(|name| name.starts_with("TLS13_"));
     assert_eq!(
-        old,
+        tls12,
         ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256"]
     );
-    assert_eq!(new.len(), 3);
+    assert_eq!(tls13.len(), 3);
 }
 
 #[test]
 fn corrupted_certificate_never_authenticates_as_another_user() {
-    let users = Authority::new("users");
+    let client_ca = TestCa::new("users");
     let tls =
-        server_config(Some(users.pem.as_bytes()), None, &serving(Arc::new(NoCertificate))).unwrap();
-    let named = |leaf: Vec<u8>| {
+        server_config(Some(client_ca.pem.as_bytes()), None, &serving(Arc::new(NoCertificate)))
+            .unwrap();
+    let names = |leaf: Vec<u8>| {
         let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
         assert!(
             peer.user.is_some() || peer.is_untrusted,
@@ -389,9 +398,9 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
         );
         peer.user.map(|user| (user.name.clone(), user.groups.clone()))
     };
-    let valid = users.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();
-    let owner = named(valid.clone()).unwrap();
+    let valid = client_ca.leaf("somebody-with-a-name-that-damage-often-hits").to_vec();
+    let owner = names(valid.clone()).unwrap();
     for leaf in crate::testing::corruption::corrupted_copies(&valid, 600) {
-        assert!(named(leaf.clone()).is_none_or(|found| found == owner), "{leaf:?}");
+        assert!(names(leaf.clone()).is_none_or(|found| found == owner), "{leaf:?}");
     }
 }

@@ -17,11 +17,11 @@ use kontiki_api::status::Status;
 
 use super::UserInfo;
 
-const TABLE: &str = include_str!("roles.txt");
+const ROLE_TABLE: &str = include_str!("roles.txt");
 const NAMESPACE: &str = "kube-system";
 const USER_PREFIX: &str = "system:serviceaccount:kube-system:";
 /// Prefix of the controllers that Kubernetes does not have.
-const OWN_PREFIX: &str = "kontiki-";
+const KONTIKI_PREFIX: &str = "kontiki-";
 /// Error message for an attempt to use a reserved name.
 pub(crate) const RESERVED: &str = "this identity is reserved for a built-in controller";
 
@@ -39,7 +39,7 @@ struct Entry {
 }
 
 fn entries() -> impl Iterator<Item = Entry> {
-    TABLE.split("\ncontroller ").skip(1).map(|block| {
+    ROLE_TABLE.split("\ncontroller ").skip(1).map(|block| {
         let path = block.lines().next().unwrap_or_default();
         let (namespace, name) =
             path.split_once('/').map_or((None, path), |(namespace, name)| (Some(namespace), name));
@@ -64,7 +64,7 @@ fn controller_of(user: &str) -> Option<&str> {
 /// Whether only an in-process controller may have this user name. A server without controllers
 /// leaves Kubernetes' names to kube-controller-manager, which requests tokens for them.
 pub(crate) fn is_reserved(user: &str, has_controllers: bool) -> bool {
-    controller_of(user).is_some_and(|name| has_controllers || name.starts_with(OWN_PREFIX))
+    controller_of(user).is_some_and(|name| has_controllers || name.starts_with(KONTIKI_PREFIX))
 }
 
 /// Logs a failed authorization if the user is a controller, which would otherwise retry silently.

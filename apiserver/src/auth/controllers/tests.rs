@@ -35,7 +35,7 @@ fn every_controller_without_own_prefix_has_a_kubernetes_role() {
         let role = format!("system:controller:{name}");
         assert_ne!(
             defaults.iter().any(|(_, object)| meta::name(object) == role),
-            name.starts_with(OWN_PREFIX),
+            name.starts_with(KONTIKI_PREFIX),
             "{name}"
         );
     }
@@ -109,25 +109,29 @@ async fn legacy_token(handle: &Handle, namespace: &str, name: &str) -> String {
 
 #[tokio::test]
 async fn tokens_of_reserved_names_are_neither_issued_nor_accepted() {
-    let (open, reserving) = servers().await;
+    let (without_reservation, with_controllers) = servers().await;
     for (namespace, name, is_allowed) in [
         ("kube-system", "job-controller", false),
         ("kube-system", "cluster-autoscaler", true),
         ("default", "job-controller", true),
     ] {
-        let accounts = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
-        post(&open, &accounts, json!({"metadata": {"name": name}})).await;
-        let path = format!("{accounts}/{name}/token");
-        let (code, response) = post(&reserving, &path, json!({"spec": {}})).await;
+        let service_accounts = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
+        post(&without_reservation, &service_accounts, json!({"metadata": {"name": name}})).await;
+        let path = format!("{service_accounts}/{name}/token");
+        let (code, response) = post(&with_controllers, &path, json!({"spec": {}})).await;
         assert_eq!(
             code,
             if is_allowed { StatusCode::CREATED } else { StatusCode::FORBIDDEN },
             "{response}"
         );
-        let issued = post(&open, &path, json!({"spec": {}})).await.1["status"]["token"].take();
-        let legacy = Value::from(legacy_token(&open, namespace, name).await);
+        let issued =
+            post(&without_reservation, &path, json!({"spec": {}})).await.1["status"]["token"]
+                .take();
+        let legacy = Value::from(legacy_token(&without_reservation, namespace, name).await);
         for (token, without_controllers) in [(issued, true), (legacy, is_allowed)] {
-            for (server, expected) in [(&open, without_controllers), (&reserving, is_allowed)] {
+            for (server, expected) in
+                [(&without_reservation, without_controllers), (&with_controllers, is_allowed)]
+            {
                 let review = post(
                     server,
                     "/apis/authentication.k8s.io/v1/tokenreviews",
@@ -147,16 +151,18 @@ async fn tokens_of_reserved_names_are_neither_issued_nor_accepted() {
 
 #[tokio::test]
 async fn reserved_names_cannot_be_impersonated() {
-    let (open, reserving) = servers().await;
+    let (without_reservation, with_controllers) = servers().await;
     for (server, name, expected) in [
-        (&reserving, "job-controller", StatusCode::FORBIDDEN),
-        (&reserving, "default", StatusCode::OK),
-        (&open, "job-controller", StatusCode::OK),
-        (&open, "kontiki-failover-controller", StatusCode::FORBIDDEN),
+        (&with_controllers, "job-controller", StatusCode::FORBIDDEN),
+        (&with_controllers, "default", StatusCode::OK),
+        (&without_reservation, "job-controller", StatusCode::OK),
+        (&without_reservation, "kontiki-failover-controller", StatusCode::FORBIDDEN),
     ] {
-        let account = format!("{USER_PREFIX}{name}");
-        let headers =
-            [("impersonate-user", account.as_str()), ("impersonate-group", "system:masters")];
+        let service_account = format!("{USER_PREFIX}{name}");
+        let headers = [
+            ("impersonate-user", service_account.as_str()),
+            ("impersonate-group", "system:masters"),
+        ];
         let response = testing::send(server, Method::GET, "/api/v1/namespaces", &headers, "").await;
         assert_eq!(response.code, expected, "{name}: {}", response.json());
     }

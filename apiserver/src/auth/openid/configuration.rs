@@ -29,10 +29,10 @@ const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "AuthenticationConfiguration";
 const ISSUERS_MAX: usize = 64;
 
-static ABOUT_CLAIMS: LazyLock<Environment> =
+static CLAIMS_ENVIRONMENT: LazyLock<Environment> =
     LazyLock::new(|| Environment::new(Arc::new(NoTypes)).with("claims", Type::map(Type::Dyn)));
 
-static ABOUT_USERS: LazyLock<Environment> = LazyLock::new(|| {
+static USER_ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let texts = || Type::list(Type::String);
     let fields = [
         ("username", Type::String),
@@ -77,61 +77,65 @@ pub struct AuthenticationConfig {
 }
 
 impl AuthenticationConfig {
-    /// Parses YAML or JSON. `own` is the ServiceAccount token issuer, whose URL no JWT issuer may
-    /// use.
-    pub fn parse(text: &[u8], own: &str) -> Result<Self, ConfigError> {
+    /// Parses YAML or JSON. `service_account_issuer` is the ServiceAccount token issuer, whose URL
+    /// no JWT issuer may use.
+    pub fn parse(text: &[u8], service_account_issuer: &str) -> Result<Self, ConfigError> {
         let file: File = kontiki_yaml::from_slice_strict(text)?;
         let version = file.api_version.strip_prefix(GROUP).unwrap_or_default();
         if !VERSIONS.contains(&version) || file.kind != KIND {
             return Err(ConfigError::Kind { kind: file.kind, version: file.api_version });
         }
-        let mut reader = Reader { own, errors: Vec::new() };
-        let users = reader.users(file);
-        if reader.errors.is_empty() { Ok(users) } else { Err(ConfigError::Invalid(reader.errors)) }
+        let mut validator = Validator { service_account_issuer, errors: Vec::new() };
+        let config = validator.convert(file);
+        if validator.errors.is_empty() {
+            Ok(config)
+        } else {
+            Err(ConfigError::Invalid(validator.errors))
+        }
     }
 }
 
 /// Converts the file and accumulates validation errors.
-struct Reader<'a> {
-    own: &'a str,
+struct Validator<'a> {
+    service_account_issuer: &'a str,
     errors: Vec<FieldError>,
 }
 
-impl Reader<'_> {
-    fn invalid(&mut self, field: &str, value: &str, why: impl Into<String>) {
-        self.errors.push(FieldError::invalid(field, &json!(value), why));
+impl Validator<'_> {
+    fn invalid(&mut self, field: &str, value: &str, detail: impl Into<String>) {
+        self.errors.push(FieldError::invalid(field, &json!(value), detail));
     }
 
-    fn required(&mut self, field: &str, why: &str) {
-        self.errors.push(FieldError::required(field, why));
+    fn required(&mut self, field: &str, detail: &str) {
+        self.errors.push(FieldError::required(field, detail));
     }
 
     /// Reports each duplicate value; `field` builds the field path from an index.
-    fn unique<'t>(
+    fn check_unique<'t>(
         &mut self,
-        texts: impl Iterator<Item = &'t str>,
+        strings: impl Iterator<Item = &'t str>,
         field: impl Fn(usize) -> String,
     ) {
         let mut seen = BTreeSet::new();
-        for (index, text) in texts.enumerate() {
+        for (index, text) in strings.enumerate() {
             if !text.is_empty() && !seen.insert(text) {
                 self.errors.push(FieldError::duplicate(field(index), &json!(text)));
             }
         }
     }
 
-    fn users(&mut self, file: File) -> AuthenticationConfig {
+    fn convert(&mut self, file: File) -> AuthenticationConfig {
         if file.jwt.len() > ISSUERS_MAX {
             self.errors.push(FieldError::forbidden(
                 "jwt",
                 format!("must have at most {ISSUERS_MAX} items"),
             ));
         }
-        self.unique(file.jwt.iter().map(|jwt| jwt.issuer.url.as_str()), |index| {
+        self.check_unique(file.jwt.iter().map(|jwt| jwt.issuer.url.as_str()), |index| {
             format!("jwt[{index}].issuer.url")
         });
-        let documents = file.jwt.iter().map(|jwt| jwt.issuer.discovery_url.as_str());
-        self.unique(documents, |index| format!("jwt[{index}].issuer.discoveryURL"));
+        let discovery_urls = file.jwt.iter().map(|jwt| jwt.issuer.discovery_url.as_str());
+        self.check_unique(discovery_urls, |index| format!("jwt[{index}].issuer.discoveryURL"));
         let anonymous = file.anonymous.map(|anonymous| {
             if !anonymous.enabled && !anonymous.conditions.is_empty() {
                 self.invalid(
@@ -156,11 +160,13 @@ impl Reader<'_> {
         AuthenticationConfig { issuers: issuers.collect(), anonymous, file: None }
     }
 
-    fn issuer(&mut self, at: &str, jwt: Jwt) -> Option<Issuer> {
-        self.check_issuer(&format!("{at}.issuer"), &jwt.issuer);
-        let (required, claim_rules) =
-            self.claim_rules(&format!("{at}.claimValidationRules"), &jwt.claim_validation_rules);
-        let mappings = format!("{at}.claimMappings");
+    fn issuer(&mut self, field_path: &str, jwt: Jwt) -> Option<Issuer> {
+        self.check_issuer(&format!("{field_path}.issuer"), &jwt.issuer);
+        let (required, claim_rules) = self.claim_rules(
+            &format!("{field_path}.claimValidationRules"),
+            &jwt.claim_validation_rules,
+        );
+        let mappings = format!("{field_path}.claimMappings");
         let username =
             self.mapping(&format!("{mappings}.username"), &jwt.claim_mappings.username, true);
         if username.is_none() && jwt.claim_mappings.username.is_empty() {
@@ -169,9 +175,9 @@ impl Reader<'_> {
         if let Some(prefix) = &jwt.claim_mappings.uid.prefix {
             self.invalid(&format!("{mappings}.uid.prefix"), prefix, "a UID cannot have a prefix");
         }
-        self.check_mail(&mappings, &jwt);
-        let user_rules =
-            self.user_rules(&format!("{at}.userValidationRules"), &jwt.user_validation_rules);
+        self.check_email_verified(&mappings, &jwt);
+        let user_rules = self
+            .user_rules(&format!("{field_path}.userValidationRules"), &jwt.user_validation_rules);
         let issuer = jwt.issuer;
         Some(Issuer {
             document: if issuer.discovery_url.is_empty() {
@@ -193,99 +199,114 @@ impl Reader<'_> {
         })
     }
 
-    fn check_issuer(&mut self, at: &str, issuer: &IssuerFields) {
+    fn check_issuer(&mut self, field_path: &str, issuer: &IssuerFields) {
         if issuer.url.is_empty() {
-            self.required(&format!("{at}.url"), "");
+            self.required(&format!("{field_path}.url"), "");
         }
         for (field, url) in [("url", &issuer.url), ("discoveryURL", &issuer.discovery_url)] {
-            if let Some(why) = url_error(url).filter(|_| !url.is_empty()) {
-                self.invalid(&format!("{at}.{field}"), url, why);
+            if let Some(detail) = url_error(url).filter(|_| !url.is_empty()) {
+                self.invalid(&format!("{field_path}.{field}"), url, detail);
             }
         }
-        if issuer.url == self.own {
-            let why = format!("URL must not overlap with disallowed issuers: [{}]", self.own);
-            self.invalid(&format!("{at}.url"), &issuer.url, why);
+        if issuer.url == self.service_account_issuer {
+            let detail = format!(
+                "URL must not overlap with disallowed issuers: [{}]",
+                self.service_account_issuer
+            );
+            self.invalid(&format!("{field_path}.url"), &issuer.url, detail);
         }
         if !issuer.url.is_empty()
             && issuer.url.trim_end_matches('/') == issuer.discovery_url.trim_end_matches('/')
         {
             self.invalid(
-                &format!("{at}.discoveryURL"),
+                &format!("{field_path}.discoveryURL"),
                 &issuer.discovery_url,
                 "discoveryURL must be different from URL",
             );
         }
         if issuer.audiences.is_empty() {
             self.required(
-                &format!("{at}.audiences"),
-                &format!("at least one {at}.audiences is required"),
+                &format!("{field_path}.audiences"),
+                &format!("at least one {field_path}.audiences is required"),
             );
         }
         for (index, _) in
             issuer.audiences.iter().enumerate().filter(|(_, audience)| audience.is_empty())
         {
-            self.required(&format!("{at}.audiences[{index}]"), "");
+            self.required(&format!("{field_path}.audiences[{index}]"), "");
         }
-        self.unique(issuer.audiences.iter().map(String::as_str), |index| {
-            format!("{at}.audiences[{index}]")
+        self.check_unique(issuer.audiences.iter().map(String::as_str), |index| {
+            format!("{field_path}.audiences[{index}]")
         });
         let policy = issuer.audience_match_policy.as_str();
         if policy != "MatchAny" && (issuer.audiences.len() > 1 || !policy.is_empty()) {
-            let why = if issuer.audiences.len() > 1 {
+            let detail = if issuer.audiences.len() > 1 {
                 "audienceMatchPolicy must be MatchAny for multiple audiences"
             } else {
                 "audienceMatchPolicy must be empty or MatchAny for single audience"
             };
-            self.invalid(&format!("{at}.audienceMatchPolicy"), policy, why);
+            self.invalid(&format!("{field_path}.audienceMatchPolicy"), policy, detail);
         }
-        let authority = issuer.certificate_authority.as_bytes();
-        if !authority.is_empty()
-            && let Err(why) = tls::config(Trust::Authorities(authority), None)
+        let ca_bundle = issuer.certificate_authority.as_bytes();
+        if !ca_bundle.is_empty()
+            && let Err(detail) = tls::config(Trust::Authorities(ca_bundle), None)
         {
-            self.invalid(&format!("{at}.certificateAuthority"), "<omitted>", why.to_string());
+            self.invalid(
+                &format!("{field_path}.certificateAuthority"),
+                "<omitted>",
+                detail.to_string(),
+            );
         }
         if !issuer.egress_selector_type.is_empty() {
             self.errors.push(FieldError::forbidden(
-                format!("{at}.egressSelectorType"),
+                format!("{field_path}.egressSelectorType"),
                 "not supported: the server connects to issuers directly",
             ));
         }
     }
 
-    fn claim_rules(&mut self, at: &str, rules: &[ClaimRule]) -> (Vec<(String, String)>, Vec<Rule>) {
-        self.unique(rules.iter().map(|rule| rule.claim.as_str()), |index| {
-            format!("{at}[{index}].claim")
+    fn claim_rules(
+        &mut self,
+        field_path: &str,
+        rules: &[ClaimRule],
+    ) -> (Vec<(String, String)>, Vec<Rule>) {
+        self.check_unique(rules.iter().map(|rule| rule.claim.as_str()), |index| {
+            format!("{field_path}[{index}].claim")
         });
-        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
-            format!("{at}[{index}].expression")
+        self.check_unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
+            format!("{field_path}[{index}].expression")
         });
         let mut required = Vec::new();
         let mut expressions = Vec::new();
         for (index, rule) in rules.iter().enumerate() {
-            let at = format!("{at}[{index}]");
+            let field_path = format!("{field_path}[{index}]");
             match (rule.claim.is_empty(), rule.expression.is_empty()) {
                 (false, false) => {
-                    self.invalid(&at, &rule.claim, "claim and expression can't both be set")
+                    self.invalid(&field_path, &rule.claim, "claim and expression can't both be set")
                 }
-                (true, true) => self.required(&at, "claim or expression is required"),
+                (true, true) => self.required(&field_path, "claim or expression is required"),
                 (false, true) if !rule.message.is_empty() => {
                     self.invalid(
-                        &format!("{at}.message"),
+                        &format!("{field_path}.message"),
                         &rule.message,
                         "may not be specified when claim is set",
                     );
                 }
                 (false, true) => required.push((rule.claim.clone(), rule.required_value.clone())),
                 (true, false) if !rule.required_value.is_empty() => {
-                    let why = "may not be specified when expression is set";
-                    self.invalid(&format!("{at}.requiredValue"), &rule.required_value, why);
+                    let detail = "may not be specified when expression is set";
+                    self.invalid(
+                        &format!("{field_path}.requiredValue"),
+                        &rule.required_value,
+                        detail,
+                    );
                 }
                 (true, false) => {
                     expressions.extend(self.rule(
-                        &format!("{at}.expression"),
+                        &format!("{field_path}.expression"),
                         &rule.expression,
                         &rule.message,
-                        &ABOUT_CLAIMS,
+                        &CLAIMS_ENVIRONMENT,
                     ));
                 }
             }
@@ -293,31 +314,31 @@ impl Reader<'_> {
         (required, expressions)
     }
 
-    fn user_rules(&mut self, at: &str, rules: &[UserRule]) -> Vec<Rule> {
-        self.unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
-            format!("{at}[{index}].expression")
+    fn user_rules(&mut self, field_path: &str, rules: &[UserRule]) -> Vec<Rule> {
+        self.check_unique(rules.iter().map(|rule| rule.expression.as_str()), |index| {
+            format!("{field_path}[{index}].expression")
         });
-        let one = |(index, rule): (usize, &UserRule)| {
-            let at = format!("{at}[{index}].expression");
+        let compile = |(index, rule): (usize, &UserRule)| {
+            let field_path = format!("{field_path}[{index}].expression");
             if rule.expression.is_empty() {
-                self.required(&at, "");
+                self.required(&field_path, "");
                 return None;
             }
-            self.rule(&at, &rule.expression, &rule.message, &ABOUT_USERS)
+            self.rule(&field_path, &rule.expression, &rule.message, &USER_ENVIRONMENT)
         };
-        rules.iter().enumerate().filter_map(one).collect()
+        rules.iter().enumerate().filter_map(compile).collect()
     }
 
     fn rule(
         &mut self,
-        at: &str,
+        field_path: &str,
         expression: &str,
         message: &str,
         environment: &Environment,
     ) -> Option<Rule> {
-        let program = self.program(at, expression, environment)?;
+        let program = self.program(field_path, expression, environment)?;
         if !matches!(program.type_(), Type::Bool) {
-            self.invalid(at, expression, "must evaluate to bool");
+            self.invalid(field_path, expression, "must evaluate to bool");
             return None;
         }
         let message = if message.is_empty() {
@@ -330,28 +351,29 @@ impl Reader<'_> {
 
     fn program(
         &mut self,
-        at: &str,
+        field_path: &str,
         expression: &str,
         environment: &Environment,
     ) -> Option<Program> {
         let program = Program::compile(expression, environment)
             .map_err(|issues| format!("compilation failed: {issues}"));
-        let unusable = |error| format!("program instantiation failed: {error}");
-        let program =
-            program.and_then(|program| program.instantiate().map(|()| program).map_err(unusable));
-        program.map_err(|why| self.invalid(at, expression, why)).ok()
+        let instantiation_error = |error| format!("program instantiation failed: {error}");
+        let program = program.and_then(|program| {
+            program.instantiate().map(|()| program).map_err(instantiation_error)
+        });
+        program.map_err(|detail| self.invalid(field_path, expression, detail)).ok()
     }
 
     /// Compiles a claim mapping; `None` if it is unset or invalid. If `has_prefix` is true, a
     /// mapping that sets `claim` must also set `prefix`, which may be empty.
-    fn mapping(&mut self, at: &str, mapping: &Mapping, has_prefix: bool) -> Option<Source> {
+    fn mapping(&mut self, field_path: &str, mapping: &Mapping, has_prefix: bool) -> Option<Source> {
         match (mapping.claim.as_str(), mapping.expression.as_str()) {
             ("", "") => None,
             (claim, "") => {
                 if has_prefix && mapping.prefix.is_none() {
-                    let why = "prefix is required when claim is set. It can be set to an empty \
+                    let detail = "prefix is required when claim is set. It can be set to an empty \
                                string to disable prefixing";
-                    self.required(&format!("{at}.prefix"), why);
+                    self.required(&format!("{field_path}.prefix"), detail);
                 }
                 Some(Source::Claim {
                     name: claim.to_owned(),
@@ -361,73 +383,80 @@ impl Reader<'_> {
             ("", expression) => {
                 if let Some(prefix) = &mapping.prefix {
                     self.invalid(
-                        &format!("{at}.prefix"),
+                        &format!("{field_path}.prefix"),
                         prefix,
                         "may not be specified when expression is set",
                     );
                 }
-                self.program(&format!("{at}.expression"), expression, &ABOUT_CLAIMS)
+                self.program(&format!("{field_path}.expression"), expression, &CLAIMS_ENVIRONMENT)
                     .map(Source::Expression)
             }
             _ => {
-                self.invalid(at, "", "claim and expression can't both be set");
+                self.invalid(field_path, "", "claim and expression can't both be set");
                 None
             }
         }
     }
 
-    fn extra(&mut self, at: &str, extra: &[Extra]) -> Vec<(String, Program)> {
-        self.unique(extra.iter().map(|one| one.key.as_str()), |index| format!("{at}[{index}].key"));
-        let one = |(index, one): (usize, &Extra)| {
-            let at = format!("{at}[{index}]");
-            if let Some(why) = extra_key_error(&one.key) {
-                self.invalid(&format!("{at}.key"), &one.key, why);
+    fn extra(&mut self, field_path: &str, extra: &[Extra]) -> Vec<(String, Program)> {
+        self.check_unique(extra.iter().map(|mapping| mapping.key.as_str()), |index| {
+            format!("{field_path}[{index}].key")
+        });
+        let compile = |(index, mapping): (usize, &Extra)| {
+            let field_path = format!("{field_path}[{index}]");
+            if let Some(detail) = extra_key_error(&mapping.key) {
+                self.invalid(&format!("{field_path}.key"), &mapping.key, detail);
             }
-            let at = format!("{at}.valueExpression");
-            if one.value_expression.is_empty() {
-                self.required(&at, "");
+            let field_path = format!("{field_path}.valueExpression");
+            if mapping.value_expression.is_empty() {
+                self.required(&field_path, "");
                 return None;
             }
-            Some((one.key.clone(), self.program(&at, &one.value_expression, &ABOUT_CLAIMS)?))
+            Some((
+                mapping.key.clone(),
+                self.program(&field_path, &mapping.value_expression, &CLAIMS_ENVIRONMENT)?,
+            ))
         };
-        extra.iter().enumerate().filter_map(one).collect()
+        extra.iter().enumerate().filter_map(compile).collect()
     }
 
     /// If the username expression uses `claims.email`, checks that the configuration also uses
     /// `claims.email_verified`.
-    fn check_mail(&mut self, at: &str, jwt: &Jwt) {
+    fn check_email_verified(&mut self, field_path: &str, jwt: &Jwt) {
         let username = jwt.claim_mappings.username.expression.as_str();
         let extra = jwt.claim_mappings.extra.iter().map(|extra| extra.value_expression.as_str());
         let rules = jwt.claim_validation_rules.iter().map(|rule| rule.expression.as_str());
         let is_verified = extra
             .chain(rules)
             .chain([username])
-            .any(|expression| names_claim(expression, "email_verified"));
-        if names_claim(username, "email") && !is_verified {
-            let why = "claims.email_verified must be used in claimMappings.username.expression or \
-                       claimMappings.extra[*].valueExpression or \
-                       claimValidationRules[*].expression when claims.email is used in \
-                       claimMappings.username.expression";
-            self.invalid(&format!("{at}.username.expression"), username, why);
+            .any(|expression| references_claim(expression, "email_verified"));
+        if references_claim(username, "email") && !is_verified {
+            let detail = "claims.email_verified must be used in claimMappings.username.expression \
+                          or claimMappings.extra[*].valueExpression or \
+                          claimValidationRules[*].expression when claims.email is used in \
+                          claimMappings.username.expression";
+            self.invalid(&format!("{field_path}.username.expression"), username, detail);
         }
     }
 }
 
 /// Whether an expression references the named claim.
-fn names_claim(expression: &str, claim: &str) -> bool {
-    let is_whole =
+fn references_claim(expression: &str, claim: &str) -> bool {
+    let ends_at_word_boundary =
         |rest: &str| !rest.starts_with(|next: char| next.is_ascii_alphanumeric() || next == '_');
     ["claims.", "claims.?"].iter().any(|access| {
         let name = format!("{access}{claim}");
-        expression.match_indices(&name).any(|(at, _)| is_whole(&expression[at + name.len()..]))
+        expression
+            .match_indices(&name)
+            .any(|(index, _)| ends_at_word_boundary(&expression[index + name.len()..]))
     })
 }
 
 /// Validates the key of an extra attribute; returns the error message, if any.
 fn extra_key_error(key: &str) -> Option<&'static str> {
     let (domain, path) = key.split_once('/').unwrap_or_default();
-    let is_under = |owner: &str| {
-        domain.strip_suffix(owner).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    let is_under = |parent: &str| {
+        domain.strip_suffix(parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
     if path.is_empty() || !names::dns_subdomain(&domain.to_lowercase()).is_empty() {
         return Some("must be a domain-prefixed path (such as \"acme.io/foo\")");
@@ -448,16 +477,16 @@ mod tests {
 
     use super::*;
 
-    const HEAD: &str =
+    const HEADER: &str =
         "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\n";
 
     fn parse(text: &str) -> Result<AuthenticationConfig, ConfigError> {
-        AuthenticationConfig::parse(format!("{HEAD}{text}").as_bytes(), "https://own.example")
+        AuthenticationConfig::parse(format!("{HEADER}{text}").as_bytes(), "https://own.example")
     }
 
     #[test]
     fn cel_expressions_validate_claims_and_map_them_to_user() {
-        let users = parse(
+        let config = parse(
             r#"
 jwt:
 - issuer: {url: "https://id.example", discoveryURL: "https://in.example/doc", audiences: [a, b], audienceMatchPolicy: MatchAny}
@@ -473,11 +502,11 @@ jwt:
 anonymous: {enabled: true, conditions: [{path: /livez}]}
 "#,
         );
-        let users = users.unwrap();
-        assert_eq!(users.anonymous, Some(Anonymous::Paths(vec!["/livez".into()])));
-        let issuer = &users.issuers[0];
+        let config = config.unwrap();
+        assert_eq!(config.anonymous, Some(Anonymous::Paths(vec!["/livez".into()])));
+        let issuer = &config.issuers[0];
         assert_eq!(issuer.document, "https://in.example/doc");
-        let good = json!({
+        let valid = json!({
             "exp": 100,
             "iat": 10,
             "aud": "b",
@@ -487,9 +516,9 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
             "sub": "7",
             "tenant": "t",
         });
-        let user = |change: Value| {
-            let mut claims = good.as_object().unwrap().clone();
-            claims.extend(change.as_object().unwrap().clone());
+        let user = |overrides: Value| {
+            let mut claims = valid.as_object().unwrap().clone();
+            claims.extend(overrides.as_object().unwrap().clone());
             issuer.user(&claims, Timestamp::from_second(50).unwrap())
         };
         let ann = user(json!({})).unwrap();
@@ -500,23 +529,23 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
             format!("{:#}", user(json!({"iat": -10})).unwrap_err()),
             "oidc: too long a life"
         );
-        for wrong in [
+        for invalid in [
             json!({"roles": "system:masters"}),
             json!({"name": ""}),
             json!({"aud": "c"}),
             json!({"team": "y"}),
         ] {
-            assert!(user(wrong.clone()).is_err(), "{wrong}");
+            assert!(user(invalid.clone()).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn validation_errors_include_field_paths() {
-        let refused = |text: &str, wanted: &[&str]| {
+        let assert_rejected = |text: &str, expected: &[&str]| {
             let message = parse(text).unwrap_err().to_string();
-            wanted.iter().for_each(|part| assert!(message.contains(part), "{part}: {message}"));
+            expected.iter().for_each(|part| assert!(message.contains(part), "{part}: {message}"));
         };
-        refused(
+        assert_rejected(
             "jwt: [{issuer: {url: 'http://a'}}]",
             &[
                 "jwt[0].issuer.url",
@@ -531,26 +560,29 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
                  {{{mappings}}}}}]"
             )
         };
-        refused(&with("username: {claim: sub}"), &["username.prefix: Required"]);
-        refused(
+        assert_rejected(&with("username: {claim: sub}"), &["username.prefix: Required"]);
+        assert_rejected(
             &with("username: {expression: claims.email}"),
             &["claims.email_verified must be used"],
         );
-        refused(
+        assert_rejected(
             &with("username: {expression: claims.}"),
             &["username.expression", "compilation failed"],
         );
         let extra = "username: {claim: sub, prefix: ''}, extra: [{key: a.k8s.io/x, \
                      valueExpression: '1'}, {key: x}]";
-        refused(
+        assert_rejected(
             &with(extra),
             &["extra[0].key", "reserved", "extra[1].key", "extra[1].valueExpression: Required"],
         );
-        refused(
+        assert_rejected(
             "jwt: [{issuer: {url: 'https://own.example', audiences: [a]}}]",
             &["disallowed issuers"],
         );
-        refused("anonymous: {enabled: false, conditions: [{path: /}]}", &["anonymous.conditions"]);
+        assert_rejected(
+            "anonymous: {enabled: false, conditions: [{path: /}]}",
+            &["anonymous.conditions"],
+        );
         assert!(AuthenticationConfig::parse(b"kind: Pod", "").is_err());
         assert!(parse("").unwrap().issuers.is_empty());
     }

@@ -8,12 +8,12 @@ pub(super) struct File {
     pub(super) api_version: String,
     pub(super) kind: String,
     pub(super) jwt: Vec<Jwt>,
-    pub(super) anonymous: Option<AnonymousUsers>,
+    pub(super) anonymous: Option<AnonymousConfig>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub(super) struct AnonymousUsers {
+pub(super) struct AnonymousConfig {
     pub(super) enabled: bool,
     pub(super) conditions: Vec<AnonymousCondition>,
 }

@@ -10,6 +10,7 @@ pub struct Settings {
     /// `--oidc-client-id`.
     pub client_id: String,
     /// PEM contents of `--oidc-ca-file`; if empty, the system's root CAs are used.
+    #[deprecated(note = "authorities=>ca_bundle")]
     pub authorities: Vec<u8>,
     /// `--oidc-username-claim`.
     pub username_claim: String,
@@ -30,6 +31,7 @@ impl Issuer {
     ///
     /// # Errors
     /// Returns all validation errors, each naming its flag.
+    #[deprecated(note = "of_flags=>from_flags")]
     pub fn of_flags(settings: Settings) -> Result<Option<Self>, Vec<String>> {
         if settings.issuer_url.is_empty() && settings.client_id.is_empty() {
             return Ok(None);
@@ -39,12 +41,12 @@ impl Issuer {
             errors.push(
                 "--oidc-issuer-url and --oidc-client-id must be specified together".to_owned(),
             );
-        } else if let Some(why) = url_error(&settings.issuer_url) {
-            errors.push(format!("--oidc-issuer-url: {why}"));
+        } else if let Some(detail) = url_error(&settings.issuer_url) {
+            errors.push(format!("--oidc-issuer-url: {detail}"));
         }
         let mut algorithms = Vec::new();
         for name in &settings.signing_algorithms {
-            match ALGORITHMS.iter().find(|(known, _)| known == name) {
+            match ALGORITHMS.iter().find(|(supported, _)| supported == name) {
                 Some((_, algorithm)) => algorithms.push(*algorithm),
                 None => {
                     errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}"))
@@ -112,7 +114,7 @@ mod tests {
     #[test]
     fn claims_are_validated_and_mapped_to_user() {
         let issuer = Issuer::of_flags(settings()).unwrap().unwrap();
-        let good = json!({
+        let valid = json!({
             "exp": 100,
             "aud": ["x", "kube"],
             "sub": "ann",
@@ -120,16 +122,16 @@ mod tests {
             "team": "a",
             "jti": "7",
         });
-        let user = |change: Value| {
-            let mut claims = good.as_object().unwrap().clone();
-            claims.extend(change.as_object().unwrap().clone());
+        let user = |overrides: Value| {
+            let mut claims = valid.as_object().unwrap().clone();
+            claims.extend(overrides.as_object().unwrap().clone());
             issuer.user(&claims, Timestamp::from_second(50).unwrap())
         };
         let ann = user(json!({})).unwrap();
         assert_eq!(ann.name, "https://id.example#ann");
         assert_eq!(ann.groups, ["id:dev", "system:authenticated"]);
         assert_eq!(ann.extra[user::CREDENTIAL_ID], ["JTI=7"]);
-        for wrong in [
+        for invalid in [
             json!({"exp": 50}),
             json!({"exp": null}),
             json!({"nbf": 60}),
@@ -137,11 +139,11 @@ mod tests {
             json!({"sub": 1}),
             json!({"team": "b"}),
         ] {
-            assert!(user(wrong.clone()).is_err(), "{wrong}");
+            assert!(user(invalid.clone()).is_err(), "{invalid}");
         }
-        let by_mail =
+        let by_email =
             Settings { username_claim: "email".into(), required_claims: Vec::new(), ..settings() };
-        let mail = Issuer::of_flags(by_mail).unwrap().unwrap();
+        let email_issuer = Issuer::of_flags(by_email).unwrap().unwrap();
         let user = |verified: Value| {
             let claims = json!({
                 "exp": 100,
@@ -149,7 +151,9 @@ mod tests {
                 "email": "ann@example.com",
                 "email_verified": verified,
             });
-            mail.user(claims.as_object().unwrap(), Timestamp::UNIX_EPOCH).map(|user| user.name)
+            email_issuer
+                .user(claims.as_object().unwrap(), Timestamp::UNIX_EPOCH)
+                .map(|user| user.name)
         };
         assert_eq!(user(json!(true)).unwrap(), "ann@example.com");
         assert!(user(json!(false)).is_err());
@@ -158,13 +162,13 @@ mod tests {
     #[test]
     fn all_flag_errors_are_reported_together() {
         assert!(Issuer::of_flags(Settings::default()).unwrap().is_none());
-        let wrong = Settings {
+        let invalid = Settings {
             issuer_url: "http://id.example".into(),
             required_claims: vec!["team".into()],
             signing_algorithms: vec!["HS256".into()],
             ..settings()
         };
-        assert_eq!(Issuer::of_flags(wrong).unwrap_err().len(), 3);
+        assert_eq!(Issuer::of_flags(invalid).unwrap_err().len(), 3);
         assert_eq!(
             Issuer::of_flags(Settings { client_id: String::new(), ..settings() })
                 .unwrap_err()

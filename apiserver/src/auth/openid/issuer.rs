@@ -29,8 +29,10 @@ pub struct Issuer {
     /// The expected `iss` claim.
     pub url: String,
     /// URL of the discovery document.
+    #[deprecated(note = "document=>discovery_url")]
     pub document: String,
     /// PEM CA bundle for the issuer's TLS certificate; if empty, the system's root CAs are used.
+    #[deprecated(note = "authorities=>ca_bundle")]
     pub authorities: Vec<u8>,
     /// Accepted signature algorithms.
     pub algorithms: Vec<Algorithm>,
@@ -42,6 +44,7 @@ pub struct Issuer {
     /// Expressions for the user's extra attributes, by key.
     pub(super) extra: Vec<(String, Program)>,
     /// Required claims and their values.
+    #[deprecated(note = "required=>required_claims")]
     pub(super) required: Vec<(String, String)>,
     /// Validation rules for the claims.
     pub(super) claim_rules: Vec<Rule>,
@@ -66,6 +69,7 @@ pub(super) struct Rule {
 }
 
 /// The default URL of an issuer's discovery document.
+#[deprecated(note = "document=>default_discovery_url")]
 pub(super) fn document(issuer: &str) -> String {
     format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))
 }
@@ -79,11 +83,12 @@ pub(super) fn url_error(url: &str) -> Option<&'static str> {
         (rest.contains('?'), "URL must not contain a query"),
         (rest.contains('#'), "URL must not contain a fragment"),
     ];
-    errors.into_iter().find_map(|(is_wrong, why)| is_wrong.then_some(why))
+    errors.into_iter().find_map(|(is_invalid, detail)| is_invalid.then_some(detail))
 }
 
 /// A token's claims, both as JSON and as CEL variables.
 struct Claims<'a> {
+    #[deprecated(note = "all=>json")]
     all: &'a Map<String, Value>,
     variables: BTreeMap<String, CelValue>,
 }
@@ -107,12 +112,13 @@ impl Issuer {
         let claims = Claims { all: claims, variables };
         let Identity { name, groups, uid } = self.identity(&claims)?;
         let extra = self.extra_attributes(&claims)?;
-        if let Some((name, wanted)) =
-            self.required.iter().find(|(name, wanted)| claims.text(name) != wanted)
+        if let Some((name, expected)) =
+            self.required.iter().find(|(name, expected)| claims.text(name) != expected)
         {
-            let found = claims.text(name);
+            let actual = claims.text(name);
             bail!(
-                "oidc: required claim {name} value does not match. Got = {found}, want = {wanted}"
+                "oidc: required claim {name} value does not match. Got = {actual}, want = \
+                 {expected}"
             );
         }
         check(&self.claim_rules, &claims.variables)?;
@@ -128,10 +134,10 @@ impl Issuer {
     fn verify(&self, claims: &Map<String, Value>, now: Timestamp) -> anyhow::Result<()> {
         let seconds = |name: &str| claims.get(name).and_then(Value::as_f64);
         let now = now.as_second() as f64;
-        if seconds("exp").is_none_or(|end| end <= now) {
+        if seconds("exp").is_none_or(|expiry| expiry <= now) {
             bail!("token is expired");
         }
-        if seconds("nbf").is_some_and(|begin| begin > now) {
+        if seconds("nbf").is_some_and(|not_before| not_before > now) {
             bail!("current time before the nbf (not before) time");
         }
         let audiences = texts(claims.get("aud")).unwrap_or_default();
@@ -147,8 +153,8 @@ impl Issuer {
         if name.is_empty() {
             bail!("oidc: empty username is not allowed");
         }
-        let by_mail = matches!(&self.username, Source::Claim { name, .. } if name == "email");
-        if by_mail && claims.all.get("email_verified").is_some_and(|verified| *verified != true) {
+        let is_email = matches!(&self.username, Source::Claim { name, .. } if name == "email");
+        if is_email && claims.all.get("email_verified").is_some_and(|verified| *verified != true) {
             bail!("oidc: email not verified");
         }
         let groups =
@@ -165,9 +171,9 @@ impl Issuer {
         &self,
         claims: &Claims<'_>,
     ) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
-        let mut facts = BTreeMap::new();
+        let mut extra = BTreeMap::new();
         if !claims.text("jti").is_empty() {
-            facts.insert(
+            extra.insert(
                 user::CREDENTIAL_ID.to_owned(),
                 vec![format!("JTI={}", claims.text("jti"))],
             );
@@ -176,10 +182,10 @@ impl Issuer {
             let values = evaluate(program, &claims.variables).and_then(|value| texts(Some(&value)));
             let values = values.with_context(|| format!("oidc: extra {key}"))?;
             if !values.is_empty() {
-                facts.insert(key.clone(), values);
+                extra.insert(key.clone(), values);
             }
         }
-        Ok(facts)
+        Ok(extra)
     }
 }
 
@@ -191,6 +197,7 @@ impl Claims<'_> {
 
 impl Source {
     /// Evaluates the source to a single string.
+    #[deprecated(note = "text=>evaluate_string")]
     fn text(&self, claims: &Claims<'_>) -> anyhow::Result<String> {
         match self {
             Self::Claim { name, prefix } => match claims.text(name) {
@@ -205,11 +212,12 @@ impl Source {
     }
 
     /// Evaluates the source to a list of strings; empty if the claim is missing.
+    #[deprecated(note = "texts=>evaluate_strings")]
     fn texts(&self, claims: &Claims<'_>) -> anyhow::Result<Vec<String>> {
         match self {
             Self::Claim { name, prefix } => {
-                let found = texts(claims.all.get(name))?;
-                Ok(found.into_iter().map(|text| format!("{prefix}{text}")).collect())
+                let actual = texts(claims.all.get(name))?;
+                Ok(actual.into_iter().map(|text| format!("{prefix}{text}")).collect())
             }
             Self::Expression(program) => texts(Some(&evaluate(program, &claims.variables)?)),
         }
@@ -227,6 +235,7 @@ fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> anyhow
     to_json(&value).context("the expression's value cannot be converted to JSON")
 }
 
+#[deprecated(note = "check=>check_rules")]
 fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Result<()> {
     for rule in rules {
         if evaluate(&rule.program, variables).context("oidc: error evaluating a rule")? != true {
@@ -237,11 +246,12 @@ fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Resu
 }
 
 /// Reads a string or a list of strings, dropping empty ones.
+#[deprecated(note = "texts=>string_list")]
 fn texts(value: Option<&Value>) -> anyhow::Result<Vec<String>> {
     let items = match value {
         None | Some(Value::Null) => &[],
         Some(Value::Array(items)) => items.as_slice(),
-        Some(one) => std::slice::from_ref(one),
+        Some(single) => std::slice::from_ref(single),
     };
     let texts =
         items.iter().map(|item| item.as_str().map(str::to_owned)).collect::<Option<Vec<_>>>();

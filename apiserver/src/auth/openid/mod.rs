@@ -41,13 +41,13 @@ use super::{
 use crate::outbound::{self, Target, tls};
 
 /// Timeout of one request to the issuer.
-const DEADLINE: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before retrying a failed request.
-const PAUSE: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Minimum interval between key fetches, however many tokens have unknown key IDs.
-const KEYS_PAUSE: Duration = Duration::from_secs(1);
+const FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Key refresh interval; bounds how long a revoked key stays trusted.
-const REFRESH: Duration = Duration::from_secs(3600);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum time that a request with an unknown key ID waits for a key refresh.
 const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -55,56 +55,60 @@ const KEY_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 struct Key {
     id: Option<String>,
     decoding: DecodingKey,
-    published: Jwk,
+    jwk: Jwk,
 }
 
 /// Verifies tokens of one issuer.
 pub struct OpenId {
     issuer: Issuer,
     /// Whether discovery has succeeded.
-    is_found: watch::Sender<bool>,
+    is_discovered: watch::Sender<bool>,
     keys: watch::Sender<Arc<Vec<Key>>>,
-    wanted: Notify,
+    refresh_requested: Notify,
 }
 
 impl OpenId {
     /// Starts discovery and key refresh in the background.
     #[must_use]
     pub fn start(issuer: Issuer, shutdown: CancellationToken) -> Arc<Self> {
-        Self::start_with(issuer, KEYS_PAUSE, shutdown)
+        Self::start_with(issuer, FETCH_INTERVAL_MIN, shutdown)
     }
 
-    /// Like [`Self::start`], with `pause` as the minimum interval between key fetches.
-    fn start_with(issuer: Issuer, pause: Duration, shutdown: CancellationToken) -> Arc<Self> {
-        let own = Arc::new(Self {
+    /// Like [`Self::start`], with `fetch_interval` as the minimum interval between key fetches.
+    fn start_with(
+        issuer: Issuer,
+        fetch_interval: Duration,
+        shutdown: CancellationToken,
+    ) -> Arc<Self> {
+        let this = Arc::new(Self {
             issuer,
-            is_found: watch::Sender::default(),
+            is_discovered: watch::Sender::default(),
             keys: watch::Sender::default(),
-            wanted: Notify::new(),
+            refresh_requested: Notify::new(),
         });
-        let follower = Arc::clone(&own);
-        tokio::spawn(
-            async move { shutdown.run_until_cancelled(follower.refresh_keys(pause)).await },
-        );
-        own
+        let refresher = Arc::clone(&this);
+        tokio::spawn(async move {
+            shutdown.run_until_cancelled(refresher.refresh_keys(fetch_interval)).await
+        });
+        this
     }
 
-    async fn refresh_keys(&self, pause: Duration) {
+    async fn refresh_keys(&self, fetch_interval: Duration) {
         while let Err(error) = self.discover_jwks_uri().await {
             tracing::warn!(
                 issuer = self.issuer.url,
                 error = format!("{error:#}"),
                 "OIDC discovery failed; retrying"
             );
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        self.is_found.send_replace(true);
-        self.wanted.notified().await;
+        self.is_discovered.send_replace(true);
+        self.refresh_requested.notified().await;
         loop {
-            let rest = match self.fetch().await {
+            let delay = match self.fetch_keys().await {
                 Ok(keys) => {
                     self.keys.send_replace(Arc::new(keys));
-                    REFRESH
+                    REFRESH_INTERVAL
                 }
                 Err(error) => {
                     tracing::warn!(
@@ -112,18 +116,18 @@ impl OpenId {
                         error = format!("{error:#}"),
                         "cannot fetch the OIDC signing keys; retrying"
                     );
-                    PAUSE
+                    RETRY_DELAY
                 }
             };
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(fetch_interval).await;
             // A refresh requested during the pause ends this wait immediately.
-            let _ = tokio::time::timeout(rest, self.wanted.notified()).await;
+            let _ = tokio::time::timeout(delay, self.refresh_requested.notified()).await;
         }
     }
 
     /// Waits until discovery succeeds.
     async fn ready(&self) {
-        let _ = self.is_found.subscribe().wait_for(|is_found| *is_found).await;
+        let _ = self.is_discovered.subscribe().wait_for(|is_discovered| *is_discovered).await;
     }
 
     /// Fetches the discovery document and returns its `jwks_uri`.
@@ -132,12 +136,12 @@ impl OpenId {
         if document["issuer"] != self.issuer.url.as_str() {
             bail!("the discovery document names a different issuer: {}", document["issuer"]);
         }
-        let place =
+        let jwks_uri =
             document["jwks_uri"].as_str().context("the discovery document has no jwks_uri")?;
-        Ok(place.to_owned())
+        Ok(jwks_uri.to_owned())
     }
 
-    async fn fetch(&self) -> anyhow::Result<Vec<Key>> {
+    async fn fetch_keys(&self) -> anyhow::Result<Vec<Key>> {
         let set = self.get(&self.discover_jwks_uri().await?).await?;
         let keys = set["keys"].as_array().into_iter().flatten();
         // Skip keys that do not parse, such as those not meant for signatures.
@@ -146,14 +150,14 @@ impl OpenId {
             Some(Key {
                 decoding: DecodingKey::from_jwk(&key).ok()?,
                 id: key.common.key_id.clone(),
-                published: key,
+                jwk: key,
             })
         };
         Ok(keys.filter_map(decode).collect())
     }
 
     async fn get(&self, url: &str) -> anyhow::Result<Value> {
-        let target = Target::of_client_config(&json!({ "url": url }))?;
+        let target = Target::from_client_config(&json!({ "url": url }))?;
         let trust = if self.issuer.authorities.is_empty() {
             tls::Trust::Machine
         } else {
@@ -162,14 +166,19 @@ impl OpenId {
         let request =
             Request::get(&target.path).body(Full::new(Bytes::new())).map_err(anyhow::Error::msg)?;
         let address = target.authority();
-        let answer =
-            outbound::exchange(&address, &target, tls::config(trust, None)?, request, DEADLINE)
-                .await;
-        let answer = answer.with_context(|| format!("Get {url:?}"))?;
-        if answer.code != StatusCode::OK {
-            bail!("Get {url:?}: {}", answer.code);
+        let response = outbound::exchange(
+            &address,
+            &target,
+            tls::config(trust, None)?,
+            request,
+            REQUEST_TIMEOUT,
+        )
+        .await;
+        let response = response.with_context(|| format!("Get {url:?}"))?;
+        if response.code != StatusCode::OK {
+            bail!("Get {url:?}: {}", response.code);
         }
-        serde_json::from_slice(&answer.body).with_context(|| format!("Get {url:?}"))
+        serde_json::from_slice(&response.body).with_context(|| format!("Get {url:?}"))
     }
 
     /// Authenticates a token; `None` if it is not from this issuer.
@@ -180,7 +189,7 @@ impl OpenId {
             return None;
         }
         let claims = match self.verify(token) {
-            None if self.lacks_key_of(token) => {
+            None if self.lacks_key_for(token) => {
                 let is_refreshed = self.wait_for_keys().await;
                 let claims = self.verify(token);
                 if claims.is_none() && !is_refreshed {
@@ -208,7 +217,7 @@ impl OpenId {
     /// keys.
     pub fn hash_keys(&self, hasher: &mut impl Hasher) {
         std::ptr::hash(self, hasher);
-        self.keys.borrow().iter().for_each(|key| key.published.hash(hasher));
+        self.keys.borrow().iter().for_each(|key| key.jwk.hash(hasher));
     }
 
     /// Returns a token's claims if its signature is valid.
@@ -217,17 +226,17 @@ impl OpenId {
         let algorithm =
             Some(header.alg).filter(|algorithm| self.issuer.algorithms.contains(algorithm))?;
         let keys = Arc::clone(&self.keys.borrow());
-        let mut named = keys.iter().filter(|key| header.kid.is_none() || key.id == header.kid);
-        named
+        let mut candidates = keys.iter().filter(|key| header.kid.is_none() || key.id == header.kid);
+        candidates
             .find_map(|key| jsonwebtoken::decode(token, &key.decoding, &validation(algorithm)).ok())
             .map(|decoded| decoded.claims)
     }
 
     /// Whether a token's key ID is missing or unknown. A bad signature with a known key does not
     /// warrant a refresh.
-    fn lacks_key_of(&self, token: &str) -> bool {
-        let named = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
-        named
+    fn lacks_key_for(&self, token: &str) -> bool {
+        let key_id = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
+        key_id
             .is_none_or(|name| !self.keys.borrow().iter().any(|key| key.id.as_ref() == Some(&name)))
     }
 
@@ -235,7 +244,7 @@ impl OpenId {
     /// whether it succeeded.
     async fn wait_for_keys(&self) -> bool {
         let mut keys = self.keys.subscribe();
-        self.wanted.notify_one();
+        self.refresh_requested.notify_one();
         tokio::time::timeout(KEY_WAIT_TIMEOUT, keys.changed()).await.is_ok()
     }
 }

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Interval at which the file is polled for changes.
-const PERIOD: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for the discovery of all reloaded issuers.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -31,6 +31,7 @@ pub struct ConfigurationFile {
     /// The contents at the last read.
     pub text: Vec<u8>,
     /// The ServiceAccount token issuer, which the file must not list.
+    #[deprecated(note = "own=>service_account_issuer")]
     pub own: String,
     /// The anonymous access settings at startup, which a reload must not change.
     pub anonymous: Option<Anonymous>,
@@ -38,23 +39,28 @@ pub struct ConfigurationFile {
 
 /// The issuers from one version of the configuration.
 struct IssuerSet {
+    #[deprecated(note = "all=>issuers")]
     all: Arc<[Arc<OpenId>]>,
     /// Cancels the background tasks of these issuers.
-    ended: CancellationToken,
+    cancel_token: CancellationToken,
 }
 
 impl IssuerSet {
     fn start(issuers: Vec<Issuer>, shutdown: &CancellationToken) -> Self {
-        let ended = shutdown.child_token();
+        let cancel_token = shutdown.child_token();
         Self {
-            all: issuers.into_iter().map(|issuer| OpenId::start(issuer, ended.clone())).collect(),
-            ended,
+            all: issuers
+                .into_iter()
+                .map(|issuer| OpenId::start(issuer, cancel_token.clone()))
+                .collect(),
+            cancel_token,
         }
     }
 }
 
 /// The currently trusted issuers.
 pub struct Issuers {
+    #[deprecated(note = "now=>current")]
     now: RwLock<IssuerSet>,
     reloads: Reloads,
 }
@@ -83,31 +89,32 @@ impl Issuers {
         registry: &mut Registry,
         shutdown: &CancellationToken,
     ) -> Arc<Self> {
-        let own = Self {
+        let this = Self {
             now: RwLock::new(IssuerSet::start(issuers, shutdown)),
             reloads: Reloads::new(server),
         };
-        let own = Arc::new(own);
+        let this = Arc::new(this);
         if let Some(file) = file {
-            own.reloads.register("apiserver_authentication_config_controller", registry);
-            own.reloads.in_force(&hash(&file.text));
-            tokio::spawn(Arc::clone(&own).poll_file(file, shutdown.clone()));
+            this.reloads.register("apiserver_authentication_config_controller", registry);
+            this.reloads.in_force(&hash(&file.text));
+            tokio::spawn(Arc::clone(&this).poll_file(file, shutdown.clone()));
         }
-        own
+        this
     }
 
     /// Returns the current issuers.
+    #[deprecated(note = "now=>current")]
     pub fn now(&self) -> Arc<[Arc<OpenId>]> {
         Arc::clone(&self.now.read().all)
     }
 
     async fn poll_file(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
         // Always read the file on the first iteration, in case it changed since startup.
-        let mut seen = None;
+        let mut last_stamp = None;
         loop {
-            let found = Some(stamp(&file.path));
-            if found != seen {
-                seen = found;
+            let current_stamp = Some(stamp(&file.path));
+            if current_stamp != last_stamp {
+                last_stamp = current_stamp;
                 if let Err(ReloadError { error, is_temporary }) =
                     self.reload(&mut file, &shutdown).await
                 {
@@ -118,13 +125,13 @@ impl Issuers {
                         "cannot reload the authentication configuration; keeping the previous one",
                     );
                     if is_temporary {
-                        seen = None;
+                        last_stamp = None;
                     }
                 }
             }
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(PERIOD) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         }
     }
@@ -139,27 +146,27 @@ impl Issuers {
         if text == file.text {
             return Ok(());
         }
-        let users = AuthenticationConfig::parse(&text, &file.own)
+        let config = AuthenticationConfig::parse(&text, &file.own)
             .map_err(anyhow::Error::msg)
-            .and_then(|users| {
-                let is_same = users.anonymous == file.anonymous;
-                is_same.then_some(users).ok_or_else(|| {
+            .and_then(|config| {
+                let is_same = config.anonymous == file.anonymous;
+                is_same.then_some(config).ok_or_else(|| {
                     anyhow!("anonymous: Forbidden: changed from initial configuration file")
                 })
             });
-        let users = users.map_err(|error| {
+        let config = config.map_err(|error| {
             file.text.clone_from(&text);
             ReloadError { error, is_temporary: false }
         })?;
-        let fresh = IssuerSet::start(users.issuers, shutdown);
-        let ready = futures::future::join_all(fresh.all.iter().map(|issuer| issuer.ready()));
+        let new_set = IssuerSet::start(config.issuers, shutdown);
+        let ready = futures::future::join_all(new_set.all.iter().map(|issuer| issuer.ready()));
         if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
-            fresh.ended.cancel();
+            new_set.cancel_token.cancel();
             return Err(ReloadError::temporary(anyhow!(
                 "timed out waiting for OIDC discovery of all issuers"
             )));
         }
-        std::mem::replace(&mut *self.now.write(), fresh).ended.cancel();
+        std::mem::replace(&mut *self.now.write(), new_set).cancel_token.cancel();
         self.reloads.reloaded(true, Timestamp::now());
         self.reloads.in_force(&hash(&text));
         file.text = text;
@@ -216,20 +223,20 @@ mod tests {
             Some(issuer) => Some(issuer.user(&token, now).await.unwrap().unwrap().name),
             None => None,
         };
-        for (issuers_now, is_good, expected) in [
+        for (configured, is_valid, expected) in [
             (json!([]), true, None),
             (json!([issuer("a:")]), true, Some("a:ann")),
             (json!([{ "issuer": {} }]), false, Some("a:ann")),
             (json!([issuer("b:")]), true, Some("b:ann")),
             (json!([]), true, None),
         ] {
-            write(issuers_now.clone());
+            write(configured.clone());
             assert_eq!(
                 issuers.reload(&mut file, &shutdown).await.is_ok(),
-                is_good,
-                "{issuers_now}"
+                is_valid,
+                "{configured}"
             );
-            assert_eq!(name().await.as_deref(), expected, "{issuers_now}");
+            assert_eq!(name().await.as_deref(), expected, "{configured}");
         }
     }
 }

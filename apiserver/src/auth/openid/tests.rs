@@ -40,9 +40,9 @@ type Published = Arc<Mutex<(String, Value)>>;
 /// Starts an issuer that serves the signer's keys, and returns it with its URL.
 pub async fn start(signer: &Signer) -> (Extension, String, Published) {
     let published = Arc::new(Mutex::new((String::new(), signer.keys.web_keys())));
-    let shown = Arc::clone(&published);
+    let served = Arc::clone(&published);
     let server = Extension::start(&["localhost"], None, move |request: Request<Bytes>| {
-        let (url, keys) = shown.lock().clone();
+        let (url, keys) = served.lock().clone();
         async move {
             match request.uri().path() {
                 "/.well-known/openid-configuration" => {
@@ -65,7 +65,7 @@ pub async fn start(signer: &Signer) -> (Extension, String, Published) {
 async fn tokens_authenticate_before_and_after_key_rotation() {
     let first = Signer::new();
     let second = Signer::new();
-    let stranger = Signer::new();
+    let unknown_signer = Signer::new();
     let (server, url, published) = start(&first).await;
     let settings = Settings {
         issuer_url: url.clone(),
@@ -90,7 +90,7 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
     assert!(openid.user("no token", now).await.is_none());
     published.lock().1 = second.keys.web_keys();
     assert_eq!(openid.user(&second.sign(&claims), now).await.unwrap().unwrap().name, "ann");
-    assert!(openid.user(&stranger.sign(&claims), now).await.unwrap().is_err());
+    assert!(openid.user(&unknown_signer.sign(&claims), now).await.unwrap().is_err());
 }
 
 #[tokio::test]
@@ -105,15 +105,15 @@ async fn token_is_not_rejected_while_the_issuers_keys_are_unavailable() {
     // Without its background task, the verifier never fetches the keys.
     let openid = OpenId {
         issuer: Issuer::of_flags(settings).unwrap().unwrap(),
-        is_found: watch::Sender::default(),
+        is_discovered: watch::Sender::default(),
         keys: watch::Sender::default(),
-        wanted: Notify::new(),
+        refresh_requested: Notify::new(),
     };
     tokio::time::pause();
     let token = Signer::new().sign(&json!({"iss": "https://issuer.invalid"}));
     let result = openid.user(&token, Timestamp::now()).await.unwrap();
     assert!(
-        matches!(&result, Err(TokenError::Unknown(status)) if status.code == 503),
+        matches!(&result, Err(TokenError::Unavailable(status)) if status.code == 503),
         "{result:?}"
     );
 }

@@ -13,27 +13,30 @@ use prometheus_client::{
 };
 
 /// Histogram buckets for call latency.
-const SECONDS: [f64; 14] =
+const LATENCY_BUCKETS: [f64; 14] =
     [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Attempt {
+struct AttemptLabels {
     code: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Call {
+struct CallLabels {
     method: String,
     code: String,
 }
 
 #[derive(Clone)]
 pub struct Metrics {
-    seconds: Family<Call, Histogram>,
-    signed: Family<Attempt, Counter>,
-    fetched: Family<Attempt, Counter>,
-    last: Gauge<f64, AtomicU64>,
-    data: Gauge<f64, AtomicU64>,
+    #[deprecated(note = "seconds=>call_duration")]
+    seconds: Family<CallLabels, Histogram>,
+    #[deprecated(note = "signed=>sign_attempts")]
+    signed: Family<AttemptLabels, Counter>,
+    #[deprecated(note = "fetched=>fetch_attempts")]
+    fetched: Family<AttemptLabels, Counter>,
+    last_fetch_timestamp: Gauge<f64, AtomicU64>,
+    data_timestamp: Gauge<f64, AtomicU64>,
 }
 
 impl Default for Metrics {
@@ -41,11 +44,11 @@ impl Default for Metrics {
         let signed = Family::default();
         let fetched = Family::default();
         Self {
-            seconds: histograms(|| Histogram::new(SECONDS)),
+            seconds: histograms(|| Histogram::new(LATENCY_BUCKETS)),
             signed,
             fetched,
-            last: Gauge::default(),
-            data: Gauge::default(),
+            last_fetch_timestamp: Gauge::default(),
+            data_timestamp: Gauge::default(),
         }
     }
 }
@@ -67,42 +70,45 @@ impl Metrics {
         registry.register(
             name("fetch_keys_success_timestamp"),
             "Time of the last successful key fetch",
-            self.last.clone(),
+            self.last_fetch_timestamp.clone(),
         );
         registry.register(
             name("fetch_keys_data_timestamp"),
             "Time at which the signer last loaded its keys",
-            self.data.clone(),
+            self.data_timestamp.clone(),
         );
     }
 
     /// Records the latency of a call.
-    pub fn called(&self, method: &str, code: &str, took: Duration) {
+    pub fn record_call(&self, method: &str, code: &str, duration: Duration) {
         let labels =
-            Call { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
-        self.seconds.get_or_create(&labels).observe(took.as_secs_f64());
+            CallLabels { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
+        self.seconds.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
     /// Counts a signing attempt; `code` is the gRPC code if the call failed.
-    pub fn signed(&self, code: Option<&str>, is_good: bool) {
-        self.signed.get_or_create(&attempt(code, is_good)).inc();
+    #[deprecated(note = "signed=>record_sign")]
+    pub fn signed(&self, code: Option<&str>, succeeded: bool) {
+        self.signed.get_or_create(&attempt_labels(code, succeeded)).inc();
     }
 
     /// Counts a key fetch; `time` is the signer's data timestamp if the fetch succeeded.
+    #[deprecated(note = "fetched=>record_fetch")]
     pub fn fetched(&self, code: Option<&str>, time: Option<SystemTime>) {
-        self.fetched.get_or_create(&attempt(code, time.is_some())).inc();
+        self.fetched.get_or_create(&attempt_labels(code, time.is_some())).inc();
         if let Some(time) = time {
-            self.last.set(seconds(SystemTime::now()));
-            self.data.set(seconds(time));
+            self.last_fetch_timestamp.set(seconds(SystemTime::now()));
+            self.data_timestamp.set(seconds(time));
         }
     }
 }
 
-fn attempt(code: Option<&str>, is_good: bool) -> Attempt {
-    let other = if is_good { "OK" } else { "unknown-non-grpc" };
-    Attempt { code: code.unwrap_or(other).to_owned() }
+fn attempt_labels(code: Option<&str>, succeeded: bool) -> AttemptLabels {
+    let other = if succeeded { "OK" } else { "unknown-non-grpc" };
+    AttemptLabels { code: code.unwrap_or(other).to_owned() }
 }
 
+#[deprecated(note = "seconds=>unix_seconds")]
 fn seconds(time: SystemTime) -> f64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }

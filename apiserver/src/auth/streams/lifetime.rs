@@ -45,7 +45,7 @@ pub enum Ending {
 
 impl Lifetime {
     async fn ended(mut self) {
-        drop(self.0.wait_for(|has_ended| *has_ended).await);
+        drop(self.0.wait_for(|is_invalidated| *is_invalidated).await);
     }
 
     /// Runs `task`, or cancels it and returns `None` when the lifetime ends.
@@ -63,19 +63,19 @@ impl Lifetime {
         if body.is_end_stream() {
             body
         } else {
-            Limited { body: Some(body), ended: self.ended().boxed(), ending }.boxed_unsync()
+            LimitedBody { body: Some(body), ended: self.ended().boxed(), ending }.boxed_unsync()
         }
     }
 }
 
-struct Limited {
+struct LimitedBody {
     /// `None` once `ended` has completed.
     body: Option<Body>,
     ended: BoxFuture<'static, ()>,
     ending: Ending,
 }
 
-impl http_body::Body for Limited {
+impl http_body::Body for LimitedBody {
     type Data = Bytes;
     type Error = BodyError;
 

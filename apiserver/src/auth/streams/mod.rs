@@ -34,13 +34,13 @@ use crate::{service::ApiServer, storage::keys};
 
 /// Delay of the first check, which covers a change between the authentication and the registration.
 /// Short requests never reach it.
-const FIRST_CHECK: Duration = Duration::from_secs(1);
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// Poll interval of a bootstrap token, minimum poll interval of a webhook token, and retry delay of
 /// a failed check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long streams stay open while their token cannot be verified, so that they survive an
 /// election or a webhook's restart.
-const UNVERIFIED_MAX: Duration = Duration::from_secs(30);
+const UNVERIFIED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest sleep before the wall clock, which may jump, is read again.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -67,7 +67,7 @@ struct TokenKey {
 #[derive(Default)]
 struct Signals {
     /// Each stream holds a receiver.
-    has_ended: watch::Sender<bool>,
+    is_invalidated: watch::Sender<bool>,
     recheck: Notify,
     #[cfg(test)]
     is_checked: std::sync::atomic::AtomicBool,
@@ -96,12 +96,12 @@ impl ApiServer {
             TokenKey { hash: Sha256::digest(token.as_bytes()).into(), user: Arc::clone(user) };
         let mut index = self.token_streams.0.lock();
         if let Some(signals) = index.by_token.get(&key) {
-            return Some(Lifetime(signals.has_ended.subscribe()));
+            return Some(Lifetime(signals.is_invalidated.subscribe()));
         }
         index.last_id += 1;
         let id = index.last_id;
         let signals = Arc::<Signals>::default();
-        let lifetime = Lifetime(signals.has_ended.subscribe());
+        let lifetime = Lifetime(signals.is_invalidated.subscribe());
         let objects = bound_objects(&credential);
         index.by_token.insert(key.clone(), Arc::clone(&signals));
         index
@@ -117,7 +117,7 @@ impl ApiServer {
 /// The store keys of the objects whose deletion invalidates a ServiceAccount token.
 fn bound_objects(credential: &Credential) -> Vec<Arc<str>> {
     let Credential::ServiceAccount(claims) = credential else { return Vec::new() };
-    let mut objects = bound::needed(&claims.bound);
+    let mut objects = bound::required_objects(&claims.bound);
     // The expulsion of a pod's node also invalidates the pod's tokens.
     objects.extend(
         claims.bound.pod.as_ref().and(claims.bound.node.as_ref()).map(|node| (NODES, "", node)),
@@ -140,19 +140,19 @@ impl Registration {
             Credential::Connection | Credential::BootstrapToken | Credential::Webhook => None,
         };
         let reason = tokio::select! {
-            () = self.unused() => return,
+            () = self.wait_until_unused() => return,
             () = sleep_until(expiry) => "it has expired".to_owned(),
-            reason = self.invalid(&token, &credential) => reason,
+            reason = self.wait_until_invalid(&token, &credential) => reason,
         };
         tracing::debug!(user = self.key.user.name, reason, "ending the streams of a token");
     }
 
     /// Waits until the token has no streams, and keeps new ones from using this registration.
-    async fn unused(&self) {
+    async fn wait_until_unused(&self) {
         loop {
-            self.signals.has_ended.closed().await;
+            self.signals.is_invalidated.closed().await;
             let mut index = self.server.token_streams.0.lock();
-            if self.signals.has_ended.is_closed() {
+            if self.signals.is_invalidated.is_closed() {
                 index.by_token.remove(&self.key);
                 return;
             }
@@ -160,26 +160,28 @@ impl Registration {
     }
 
     /// Waits until the token does not authenticate its user any more, and returns the reason.
-    async fn invalid(&self, token: &str, credential: &Credential) -> String {
+    async fn wait_until_invalid(&self, token: &str, credential: &Credential) -> String {
         let authenticator = &self.server.authenticator;
-        let mut delay = FIRST_CHECK;
+        let mut delay = FIRST_CHECK_DELAY;
         let mut unverified_since = None;
         loop {
             drop(tokio::time::timeout(delay, self.signals.recheck.notified()).await);
             // Boxed, because this task is idle for nearly all of its life.
             match Box::pin(authenticator.authenticate_token(token, Timestamp::now())).await {
-                Ok(found)
-                    if found.credential == *credential && includes(&found.user, &self.key.user) =>
+                Ok(authenticated)
+                    if authenticated.credential == *credential
+                        && is_same_user(&authenticated.user, &self.key.user) =>
                 {
                     #[cfg(test)]
                     self.signals.is_checked.store(true, std::sync::atomic::Ordering::Relaxed);
                     unverified_since = None;
-                    delay = next_check(authenticator, credential);
+                    delay = next_check_delay(authenticator, credential);
                 }
                 Ok(_) => return "its user has changed".to_owned(),
                 Err(TokenError::Invalid(reason)) => return reason.into_owned(),
-                Err(TokenError::Unknown(status)) => {
-                    if unverified_since.get_or_insert_with(Instant::now).elapsed() >= UNVERIFIED_MAX
+                Err(TokenError::Unavailable(status)) => {
+                    if unverified_since.get_or_insert_with(Instant::now).elapsed()
+                        >= UNVERIFIED_TIMEOUT
                     {
                         return status.message;
                     }
@@ -201,20 +203,20 @@ impl Drop for Registration {
             index.by_object.remove(&(object, self.id));
         }
         drop(index);
-        self.signals.has_ended.send_replace(true);
+        self.signals.is_invalidated.send_replace(true);
     }
 }
 
 /// Whether `current` is the same user as `original`, in at least the same groups. Extra attributes
 /// are not compared, because a webhook may return different ones for each review.
-fn includes(current: &UserInfo, original: &UserInfo) -> bool {
+fn is_same_user(current: &UserInfo, original: &UserInfo) -> bool {
     current.name == original.name
         && current.uid == original.uid
         && original.groups.iter().all(|group| current.is_in(group))
 }
 
 /// How long a valid token needs no check unless it is triggered.
-fn next_check(authenticator: &Authenticator, credential: &Credential) -> Duration {
+fn next_check_delay(authenticator: &Authenticator, credential: &Credential) -> Duration {
     match credential {
         Credential::BootstrapToken => with_jitter(POLL_INTERVAL),
         // Most of these checks hit the cache of verdicts.

@@ -36,10 +36,10 @@ pub(crate) async fn run(server: Arc<ApiServer>) {
     let mut backlog: Vec<Weak<Signals>> = Vec::new();
     while server.shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
         // The revision is 0 while the caches are refilled.
-        let reached = caches.current_revision();
-        if reached > revision {
+        let latest = caches.current_revision();
+        if latest > revision {
             bindable.iter().for_each(|cache| streams.trigger_changes(cache, revision));
-            revision = reached;
+            revision = latest;
         }
         if backlog.is_empty() {
             let current = server.authenticator.trust_hash();
@@ -68,7 +68,7 @@ impl TokenStreams {
             let has_changed =
                 |key: &Arc<str>| cache.get(key).is_none_or(|object| object.revision > revision);
             return self
-                .bound_under(&cache.prefix)
+                .bound_keys_with_prefix(&cache.prefix)
                 .into_iter()
                 .filter(has_changed)
                 .for_each(|key| self.trigger(&key));
@@ -88,7 +88,7 @@ impl TokenStreams {
     }
 
     /// The store keys with this prefix that tokens are bound to.
-    fn bound_under(&self, prefix: &str) -> Vec<Arc<str>> {
+    fn bound_keys_with_prefix(&self, prefix: &str) -> Vec<Arc<str>> {
         let index = self.0.lock();
         let keys = index.by_object.range((Arc::from(prefix), 0)..).map(|((key, _), _)| key);
         let mut keys: Vec<_> = keys.take_while(|key| key.starts_with(prefix)).cloned().collect();

@@ -19,11 +19,11 @@ use crate::encryption::{
 };
 
 /// Length in bytes of a seed, of the per-value HKDF info, and of the derived key.
-const SEED: usize = 32;
+const SEED_BYTES: usize = 32;
 /// Maximum length in bytes of an encrypted seed and of a key ID.
-const NAME_MAX: usize = 1024;
+const FIELD_BYTES_MAX: usize = 1024;
 /// Maximum total size of the annotations, in bytes.
-const ANNOTATIONS_MAX: usize = 32 * 1024;
+const ANNOTATIONS_BYTES_MAX: usize = 32 * 1024;
 
 /// A decrypted data encryption key (DEK) source.
 pub enum DataKey {
@@ -36,58 +36,63 @@ pub enum DataKey {
 impl DataKey {
     /// Generates a random seed and also returns its raw bytes.
     pub fn generate() -> (Self, Bytes) {
-        let seed: [u8; SEED] = rand::random();
-        (Self::of_seed(&seed), Bytes::copy_from_slice(&seed))
+        let seed: [u8; SEED_BYTES] = rand::random();
+        (Self::from_seed(&seed), Bytes::copy_from_slice(&seed))
     }
 
     /// The seed is uniformly random, so the HKDF extract step is skipped.
-    fn of_seed(seed: &[u8]) -> Self {
+    fn from_seed(seed: &[u8]) -> Self {
         Self::Seed(hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed))
     }
 
     /// Builds the key from a DEK source that the plugin has decrypted.
     pub fn new(kind: EncryptedDekSourceType, source: &[u8]) -> anyhow::Result<Self> {
-        let wrong =
-            |what: &str| anyhow!("invalid {what} length {} used for key generation", source.len());
+        let invalid_length = |field: &str| {
+            anyhow!("invalid {field} length {} used for key generation", source.len())
+        };
         match kind {
-            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed if source.len() < SEED => {
-                Err(wrong("seed"))
+            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed if source.len() < SEED_BYTES => {
+                Err(invalid_length("seed"))
             }
-            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed => Ok(Self::of_seed(source)),
-            EncryptedDekSourceType::AesGcmKey => {
-                Algorithm::AesGcm.with_key(source).map(Self::Key).ok_or_else(|| wrong("key"))
-            }
+            EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed => Ok(Self::from_seed(source)),
+            EncryptedDekSourceType::AesGcmKey => Algorithm::AesGcm
+                .with_key(source)
+                .map(Self::Key)
+                .ok_or_else(|| invalid_length("key")),
         }
     }
 
-    /// Encrypts with the store key `place` as associated data.
-    pub fn encrypt(&self, plain: &[u8], place: &[u8]) -> Result<Bytes, CipherError> {
+    /// Encrypts with the store key `store_key` as associated data.
+    pub fn encrypt(&self, plaintext: &[u8], store_key: &[u8]) -> Result<Bytes, CipherError> {
         match self {
             Self::Seed(seed) => {
-                let info: [u8; SEED] = rand::random();
-                let sealed = derived(seed, &info)?.encrypt(plain, place)?;
-                Ok([&info[..], &sealed].concat().into())
+                let info: [u8; SEED_BYTES] = rand::random();
+                let ciphertext = derive_cipher(seed, &info)?.encrypt(plaintext, store_key)?;
+                Ok([&info[..], &ciphertext].concat().into())
             }
-            Self::Key(cipher) => Ok(cipher.encrypt(plain, place)?.into()),
+            Self::Key(cipher) => Ok(cipher.encrypt(plaintext, store_key)?.into()),
         }
     }
 
-    /// Decrypts a value read from the store key `place`.
-    pub fn decrypt(&self, stored: &[u8], place: &[u8]) -> Result<Vec<u8>, CipherError> {
+    /// Decrypts a value read from the store key `store_key`.
+    pub fn decrypt(&self, stored: &[u8], store_key: &[u8]) -> Result<Vec<u8>, CipherError> {
         match self {
             Self::Seed(seed) => {
-                let (info, sealed) =
-                    stored.split_first_chunk::<SEED>().ok_or(CipherError::TooShort)?;
-                derived(seed, info)?.decrypt(sealed, place)
+                let (info, ciphertext) =
+                    stored.split_first_chunk::<SEED_BYTES>().ok_or(CipherError::TooShort)?;
+                derive_cipher(seed, info)?.decrypt(ciphertext, store_key)
             }
-            Self::Key(cipher) => cipher.decrypt(stored, place),
+            Self::Key(cipher) => cipher.decrypt(stored, store_key),
         }
     }
 }
 
 /// Derives the key for one value.
-fn derived(seed: &hkdf::Prk, info: &[u8; SEED]) -> Result<Box<dyn Cipher>, CipherError> {
-    let mut key = [0; SEED];
+fn derive_cipher(
+    seed: &hkdf::Prk,
+    info: &[u8; SEED_BYTES],
+) -> Result<Box<dyn Cipher>, CipherError> {
+    let mut key = [0; SEED_BYTES];
     let expanded =
         seed.expand(&[&info[..]], hkdf::HKDF_SHA256).and_then(|stream| stream.fill(&mut key));
     let cipher = expanded.ok().and_then(|()| Algorithm::AesGcm.with_key(&key));
@@ -116,11 +121,13 @@ pub fn check(object: &EncryptedObject) -> anyhow::Result<()> {
     check_annotations(&object.annotations).context("failed to validate annotations")
 }
 
-fn check_length(what: &str, length: usize) -> anyhow::Result<()> {
+fn check_length(field: &str, length: usize) -> anyhow::Result<()> {
     match length {
-        0 => Err(anyhow!("{what} is empty")),
-        1..=NAME_MAX => Ok(()),
-        _ => Err(anyhow!("{what} is {length} bytes, which exceeds the max size of {NAME_MAX}")),
+        0 => Err(anyhow!("{field} is empty")),
+        1..=FIELD_BYTES_MAX => Ok(()),
+        _ => Err(anyhow!(
+            "{field} is {length} bytes, which exceeds the max size of {FIELD_BYTES_MAX}"
+        )),
     }
 }
 
@@ -139,10 +146,11 @@ fn check_annotations(annotations: &HashMap<String, Bytes>) -> anyhow::Result<()>
              separated by dots"
         );
     }
-    let size: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
-    if size > ANNOTATIONS_MAX {
+    let bytes: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if bytes > ANNOTATIONS_BYTES_MAX {
         bail!(
-            "total size of annotations is {size}, which exceeds the max size of {ANNOTATIONS_MAX}"
+            "total size of annotations is {bytes}, which exceeds the max size of \
+             {ANNOTATIONS_BYTES_MAX}"
         );
     }
     Ok(())
@@ -171,12 +179,12 @@ mod tests {
 
     use super::*;
 
-    const PLAIN: &[u8] =
+    const PLAINTEXT: &[u8] =
         br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
-    const PLACE: &[u8] = b"/registry/secrets/default/s";
+    const STORE_KEY: &[u8] = b"/registry/secrets/default/s";
 
-    /// Pairs of DEK source and envelope, produced by Kubernetes v1.36 from `PLAIN` at store key
-    /// `PLACE`.
+    /// Pairs of DEK source and envelope, produced by Kubernetes v1.36 from `PLAINTEXT` at store key
+    /// `STORE_KEY`.
     const FROM_KUBERNETES: [(&str, &str); 2] = [
         (
             "6Q+WOmdT3xlnQa1ZgIXmCMudfTvCiZazzLqsbojysW0=",
@@ -200,38 +208,41 @@ mod tests {
             );
             assert_eq!(object.annotations["a.example"], "b");
             let key = DataKey::new(object.encrypted_dek_source_type(), &source.unwrap()).unwrap();
-            assert_eq!(key.decrypt(&object.encrypted_data, PLACE).unwrap(), PLAIN);
+            assert_eq!(key.decrypt(&object.encrypted_data, STORE_KEY).unwrap(), PLAINTEXT);
             assert!(
                 key.decrypt(&object.encrypted_data, b"/registry/secrets/default/other").is_err()
             );
-            assert_eq!(key.decrypt(&key.encrypt(PLAIN, PLACE).unwrap(), PLACE).unwrap(), PLAIN);
+            assert_eq!(
+                key.decrypt(&key.encrypt(PLAINTEXT, STORE_KEY).unwrap(), STORE_KEY).unwrap(),
+                PLAINTEXT
+            );
         }
     }
 
     #[test]
     fn envelope_fields_from_plugin_are_validated() {
-        let good = EncryptedObject {
+        let valid = EncryptedObject {
             key_id: "one".into(),
             encrypted_dek_source: "a".into(),
             ..EncryptedObject::default()
         };
-        let annotated = |name: &str, size: usize| EncryptedObject {
-            annotations: [(name.to_owned(), vec![0; size].into())].into(),
-            ..good.clone()
+        let annotated = |name: &str, bytes: usize| EncryptedObject {
+            annotations: [(name.to_owned(), vec![0; bytes].into())].into(),
+            ..valid.clone()
         };
-        check(&good).unwrap();
+        check(&valid).unwrap();
         for (object, expected) in [
             (
-                EncryptedObject { key_id: String::new(), ..good.clone() },
+                EncryptedObject { key_id: String::new(), ..valid.clone() },
                 "failed to validate key id: keyID is empty",
             ),
             (
-                EncryptedObject { encrypted_dek_source: vec![0; 1025].into(), ..good.clone() },
+                EncryptedObject { encrypted_dek_source: vec![0; 1025].into(), ..valid.clone() },
                 "failed to validate encrypted DEK source: encrypted DEK source is 1025 bytes, \
                  which exceeds the max size of 1024",
             ),
             (
-                EncryptedObject { encrypted_dek_source_type: 7, ..good.clone() },
+                EncryptedObject { encrypted_dek_source_type: 7, ..valid.clone() },
                 "unknown encryptedDEKSourceType: 7",
             ),
             (
@@ -248,8 +259,11 @@ mod tests {
                 "{expected}"
             );
         }
-        let one = annotated("a.example", 1);
+        let first = annotated("a.example", 1);
         let other = annotated("a.example", 2);
-        assert!(source_id(&one) != source_id(&other) && source_id(&one) == source_id(&one.clone()));
+        assert!(
+            source_id(&first) != source_id(&other)
+                && source_id(&first) == source_id(&first.clone())
+        );
     }
 }

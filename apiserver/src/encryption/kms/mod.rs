@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio_util::sync::CancellationToken;
 
-use self::{envelope::DataKey, metrics::Metrics, plugin::Plugin, seeds::Seeds};
+use self::{envelope::DataKey, metrics::Metrics, plugin::Plugin, seeds::SeedCache};
 use super::{
     chain::Opened,
     error::{TransformError, aggregate},
@@ -44,29 +44,29 @@ const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Status poll interval for an unhealthy plugin.
 const UNHEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a seed remains valid for writes after the plugin last confirmed its key ID.
-const EXPIRES_AFTER: SignedDuration = SignedDuration::from_mins(3);
+const SEED_TTL: SignedDuration = SignedDuration::from_mins(3);
 
 /// The seed used to encrypt new values.
-struct Current {
+struct CurrentSeed {
     key: Arc<DataKey>,
     /// Template envelope with empty `encrypted_data`.
     envelope: EncryptedObject,
-    expires: Timestamp,
+    expires_at: Timestamp,
 }
 
 #[derive(Default)]
 struct State {
-    current: Option<Current>,
+    current: Option<CurrentSeed>,
     /// The KMS API version that the plugin first reported.
     version: String,
-    problem: Option<String>,
+    health_error: Option<String>,
 }
 
 /// A KMS provider: the plugin client and its cache of decrypted seeds.
 pub struct Service {
     plugin: Plugin,
     state: Mutex<State>,
-    seeds: Mutex<Seeds>,
+    seeds: Mutex<SeedCache>,
 }
 
 impl Service {
@@ -81,15 +81,16 @@ impl Service {
     }
 
     /// The error from the last health check, if any.
-    pub fn problem(&self) -> Option<String> {
-        self.state.lock().problem.clone()
+    pub fn health_error(&self) -> Option<String> {
+        self.state.lock().health_error.clone()
     }
 
-    /// Encrypts a value into an envelope bound to the store key `place`.
+    /// Encrypts a value into an envelope bound to the store key `store_key`.
+    #[deprecated(note = "seal=>encrypt")]
     pub fn seal(
         &self,
         value: &[u8],
-        place: &[u8],
+        store_key: &[u8],
         now: Timestamp,
     ) -> Result<Bytes, TransformError> {
         let (key, envelope) = {
@@ -99,38 +100,40 @@ impl Service {
                 .as_ref()
                 .context("got unexpected nil transformer")
                 .map_err(TransformError::kms)?;
-            if now > current.expires {
+            if now > current.expires_at {
                 let key = hash(current.envelope.key_id.as_bytes());
-                let expires = current.expires;
+                let expires_at = current.expires_at;
                 return Err(TransformError::kms(anyhow!(
-                    "encryptedDEKSource with keyID hash {key:?} expired at {expires:.0} (current \
-                     time is {now:.0})"
+                    "encryptedDEKSource with keyID hash {key:?} expired at {expires_at:.0} \
+                     (current time is {now:.0})"
                 )));
             }
             (Arc::clone(&current.key), current.envelope.clone())
         };
-        Ok(EncryptedObject { encrypted_data: key.encrypt(value, place)?, ..envelope }
+        Ok(EncryptedObject { encrypted_data: key.encrypt(value, store_key)?, ..envelope }
             .encode_to_vec()
             .into())
     }
 
-    /// Decrypts an envelope. [`Service::unlock`] must have cached its seed.
-    pub fn open(&self, stored: &Bytes, place: &[u8]) -> Result<Opened, TransformError> {
+    /// Decrypts an envelope. [`Service::load_seed`] must have cached its seed.
+    #[deprecated(note = "open=>decrypt")]
+    pub fn open(&self, stored: &Bytes, store_key: &[u8]) -> Result<Opened, TransformError> {
         let object = envelope::decode(stored.clone()).map_err(TransformError::kms)?;
-        let known = self.seeds.lock().get(&envelope::source_id(&object));
-        let key = known
+        let cached = self.seeds.lock().get(&envelope::source_id(&object));
+        let key = cached
             .context("failed to decrypt DEK, error: the DEK source is not in the cache")
             .map_err(TransformError::kms)??;
-        let value = key.decrypt(&object.encrypted_data, place)?.into();
-        let differs = |current: &Current| {
-            let now = &current.envelope;
-            now.key_id != object.key_id
-                || now.encrypted_dek_source_type != object.encrypted_dek_source_type
+        let value = key.decrypt(&object.encrypted_data, store_key)?.into();
+        let differs = |current: &CurrentSeed| {
+            let latest = &current.envelope;
+            latest.key_id != object.key_id
+                || latest.encrypted_dek_source_type != object.encrypted_dek_source_type
         };
         Ok(Opened { value, stale: self.state.lock().current.as_ref().is_some_and(differs) })
     }
 
     /// Calls the plugin to decrypt an envelope's seed, unless a result or error is already cached.
+    #[deprecated(note = "unlock=>load_seed")]
     pub async fn unlock(&self, stored: &Bytes, metrics: &Metrics) {
         let Ok(object) = envelope::decode(stored.clone()) else { return };
         let id = envelope::source_id(&object);
@@ -146,11 +149,12 @@ impl Service {
         };
         let decrypted = self.plugin.decrypt(metrics, request).await;
         let decrypted = decrypted.context("failed to decrypt DEK, error");
-        let key = decrypted.and_then(|answer| DataKey::new(kind, &answer.plaintext)).map(Arc::new);
-        self.remember(id, key.map_err(TransformError::kms), metrics);
+        let key =
+            decrypted.and_then(|response| DataKey::new(kind, &response.plaintext)).map(Arc::new);
+        self.cache_seed(id, key.map_err(TransformError::kms), metrics);
     }
 
-    fn remember(&self, id: [u8; 32], key: seeds::Decrypted, metrics: &Metrics) {
+    fn cache_seed(&self, id: [u8; 32], key: seeds::DecryptedSeed, metrics: &Metrics) {
         let mut seeds = self.seeds.lock();
         seeds.put(id, key);
         metrics.set_cache_size(self.name(), seeds.len());
@@ -160,10 +164,11 @@ impl Service {
     ///
     /// # Errors
     /// The plugin is unhealthy. The current seed remains in use until it expires.
+    #[deprecated(note = "check=>check_health")]
     pub async fn check(&self, metrics: &Metrics) -> anyhow::Result<()> {
-        let checked = self.probe(metrics).await;
-        self.state.lock().problem = checked.as_ref().err().map(|error| format!("{error:#}"));
-        checked
+        let result = self.probe(metrics).await;
+        self.state.lock().health_error = result.as_ref().err().map(|error| format!("{error:#}"));
+        result
     }
 
     async fn probe(&self, metrics: &Metrics) -> anyhow::Result<()> {
@@ -177,32 +182,34 @@ impl Service {
         let mut errors = self.state.lock().validate_status(&status);
         match envelope::check_key_id(&status.key_id) {
             Err(error) => {
-                metrics
-                    .wrong_key(name, if status.key_id.is_empty() { "empty" } else { "too_long" });
-                let shown = if status.key_id.is_empty() {
+                metrics.record_invalid_key_id(
+                    name,
+                    if status.key_id.is_empty() { "empty" } else { "too_long" },
+                );
+                let key_id_hash = if status.key_id.is_empty() {
                     String::new()
                 } else {
                     hash(status.key_id.as_bytes())
                 };
-                errors.push(error.context(format!("got invalid KMSv2 KeyID hash {shown:?}")));
+                errors.push(error.context(format!("got invalid KMSv2 KeyID hash {key_id_hash:?}")));
             }
-            Ok(()) => errors.extend(self.renew(&status.key_id, metrics).await.err()),
+            Ok(()) => errors.extend(self.renew_seed(&status.key_id, metrics).await.err()),
         }
         aggregate(errors).with_context(|| format!("kmsv2 Provider {name} is not healthy, error"))
     }
 
     /// Extends the seed's validity if the key ID is unchanged; otherwise generates a new seed.
-    async fn renew(&self, key_id: &str, metrics: &Metrics) -> anyhow::Result<()> {
+    async fn renew_seed(&self, key_id: &str, metrics: &Metrics) -> anyhow::Result<()> {
         let now = Timestamp::now();
-        let expires = now.saturating_add(EXPIRES_AFTER).unwrap_or(now);
+        let expires_at = now.saturating_add(SEED_TTL).unwrap_or(now);
         {
             let mut state = self.state.lock();
-            let before = state.current.as_ref().map(|current| current.envelope.key_id.clone());
-            metrics.key_named(self.name(), key_id, before.as_deref(), now);
+            let previous = state.current.as_ref().map(|current| current.envelope.key_id.clone());
+            metrics.record_key_id(self.name(), key_id, previous.as_deref(), now);
             if let Some(current) =
                 state.current.as_mut().filter(|current| current.envelope.key_id == key_id)
             {
-                current.expires = expires;
+                current.expires_at = expires_at;
                 return Ok(());
             }
         }
@@ -210,26 +217,27 @@ impl Service {
         let request = EncryptRequest { plaintext: seed, uid: uuid::Uuid::new_v4().to_string() };
         let uid = request.uid.clone();
         let context = || format!("failed to rotate DEK uid={uid:?}");
-        let answer = self.plugin.encrypt(metrics, request).await;
-        let answer = answer.context("failed to encrypt DEK, error").with_context(context)?;
+        let response = self.plugin.encrypt(metrics, request).await;
+        let response = response.context("failed to encrypt DEK, error").with_context(context)?;
         let envelope = EncryptedObject {
             encrypted_data: Bytes::new(),
-            key_id: answer.key_id,
-            encrypted_dek_source: answer.ciphertext,
-            annotations: answer.annotations,
+            key_id: response.key_id,
+            encrypted_dek_source: response.ciphertext,
+            annotations: response.annotations,
             encrypted_dek_source_type: EncryptedDekSourceType::HkdfSha256XnonceAesGcmSeed.into(),
         };
         envelope::check(&envelope).with_context(context)?;
         if envelope.key_id != key_id {
-            let named = hash(key_id.as_bytes());
-            let used = hash(envelope.key_id.as_bytes());
-            return Err(
-                anyhow!("statusKeyIDHash={named:?}, encryptKeyIDHash={used:?}").context(context())
-            );
+            let status_hash = hash(key_id.as_bytes());
+            let encrypt_hash = hash(envelope.key_id.as_bytes());
+            return Err(anyhow!(
+                "statusKeyIDHash={status_hash:?}, encryptKeyIDHash={encrypt_hash:?}"
+            )
+            .context(context()));
         }
         let key = Arc::new(key);
-        self.remember(envelope::source_id(&envelope), Ok(Arc::clone(&key)), metrics);
-        self.state.lock().current = Some(Current { key, envelope, expires });
+        self.cache_seed(envelope::source_id(&envelope), Ok(Arc::clone(&key)), metrics);
+        self.state.lock().current = Some(CurrentSeed { key, envelope, expires_at });
         Ok(())
     }
 
@@ -242,27 +250,29 @@ impl Service {
         shutdown: CancellationToken,
     ) {
         let service = Arc::downgrade(self);
-        let mut was_well = self.problem().is_none();
+        let mut was_healthy = self.health_error().is_none();
         tokio::spawn(async move {
             loop {
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    () = tokio::time::sleep(if was_well { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }) => {}
+                    () = tokio::time::sleep(if was_healthy { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }) => {}
                 }
                 let Some(service) = service.upgrade() else { return };
-                let checked = service.check(&metrics).await;
-                if let Err(error) = &checked {
+                let result = service.check(&metrics).await;
+                if let Err(error) = &result {
                     tracing::warn!(
                         provider = service.name(),
                         error = format!("{error:#}"),
                         "KMS provider is unhealthy"
                     );
                 }
-                let is_well = checked.is_ok();
-                if is_well && service.seeds.lock().try_again(Instant::now(), !was_well) {
+                let is_healthy = result.is_ok();
+                if is_healthy
+                    && service.seeds.lock().evict_failed_if_due(Instant::now(), !was_healthy)
+                {
                     wake();
                 }
-                was_well = is_well;
+                was_healthy = is_healthy;
             }
         });
     }

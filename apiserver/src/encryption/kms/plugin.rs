@@ -17,6 +17,7 @@ use super::metrics::Metrics;
 
 /// Connection settings of a KMS plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated(note = "Address=>PluginConfig")]
 pub struct Address {
     /// The provider name in the configuration.
     pub name: String,
@@ -27,6 +28,7 @@ pub struct Address {
 }
 
 pub struct Plugin {
+    #[deprecated(note = "address=>config")]
     pub address: Address,
     client: OnceLock<KeyManagementServiceClient<Channel>>,
 }
@@ -77,10 +79,10 @@ impl Plugin {
         metrics: &Metrics,
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> anyhow::Result<T> {
-        let began = Instant::now();
-        let answer = plugin::within(self.address.timeout, call).await;
-        let code = plugin::code_name(answer.as_ref().err().map_or(Code::Ok, Status::code));
-        metrics.called(&self.address.name, method, &code, began.elapsed());
-        answer.map_err(|status| anyhow!(plugin::error_message(&status)))
+        let started_at = Instant::now();
+        let response = plugin::within(self.address.timeout, call).await;
+        let code = plugin::code_name(response.as_ref().err().map_or(Code::Ok, Status::code));
+        metrics.record_call(&self.address.name, method, &code, started_at.elapsed());
+        response.map_err(|status| anyhow!(plugin::error_message(&status)))
     }
 }

@@ -22,19 +22,19 @@ const RETRY_BACKOFF: Exponential =
     Exponential::new(Duration::from_secs(20), Duration::from_secs(640));
 
 /// A decrypted seed, or the plugin's error.
-pub type Decrypted = Result<Arc<DataKey>, TransformError>;
+pub type DecryptedSeed = Result<Arc<DataKey>, TransformError>;
 
 struct Entry {
-    decrypted: Decrypted,
+    decrypted: DecryptedSeed,
     /// Sequence number of the last access, for LRU eviction.
-    used: u64,
+    last_used: u64,
 }
 
 /// The seeds of one plugin.
 #[derive(Default)]
-pub struct Seeds {
+pub struct SeedCache {
     entries: HashMap<[u8; 32], Entry>,
-    uses: u64,
+    access_count: u64,
 
     /// Consecutive retries of the failed entries.
     retries: u32,
@@ -42,22 +42,22 @@ pub struct Seeds {
     retry_at: Option<Instant>,
 }
 
-impl Seeds {
+impl SeedCache {
     /// Returns the cached result and marks it as recently used.
-    pub fn get(&mut self, id: &[u8; 32]) -> Option<Decrypted> {
-        self.uses += 1;
+    pub fn get(&mut self, id: &[u8; 32]) -> Option<DecryptedSeed> {
+        self.access_count += 1;
         let entry = self.entries.get_mut(id)?;
-        entry.used = self.uses;
+        entry.last_used = self.access_count;
         Some(entry.decrypted.clone())
     }
 
     /// Caches a result, evicting the least recently used entry at capacity.
-    pub fn put(&mut self, id: [u8; 32], decrypted: Decrypted) {
-        self.uses += 1;
-        self.entries.insert(id, Entry { decrypted, used: self.uses });
+    pub fn put(&mut self, id: [u8; 32], decrypted: DecryptedSeed) {
+        self.access_count += 1;
+        self.entries.insert(id, Entry { decrypted, last_used: self.access_count });
         if self.entries.len() > SEEDS_MAX
             && let Some(oldest) =
-                self.entries.iter().min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id)
+                self.entries.iter().min_by_key(|(_, entry)| entry.last_used).map(|(id, _)| *id)
         {
             self.entries.remove(&oldest);
         }
@@ -69,7 +69,7 @@ impl Seeds {
     }
 
     /// Evicts the failed entries if a retry is due. Returns whether any were evicted.
-    pub fn try_again(&mut self, now: Instant, has_recovered: bool) -> bool {
+    pub fn evict_failed_if_due(&mut self, now: Instant, has_recovered: bool) -> bool {
         if self.entries.values().all(|entry| entry.decrypted.is_ok()) {
             self.retries = 0;
             self.retry_at = None;
@@ -91,37 +91,37 @@ impl Seeds {
 mod tests {
     use super::*;
 
-    fn id(number: usize) -> [u8; 32] {
+    fn id(index: usize) -> [u8; 32] {
         let mut id = [0; 32];
-        id[..8].copy_from_slice(&number.to_be_bytes());
+        id[..8].copy_from_slice(&index.to_be_bytes());
         id
     }
 
     #[test]
     fn full_cache_evicts_least_recently_used_seed() {
-        let mut seeds = Seeds::default();
-        for number in 0..SEEDS_MAX {
-            seeds.put(id(number), Ok(Arc::new(DataKey::generate().0)));
+        let mut seeds = SeedCache::default();
+        for index in 0..SEEDS_MAX {
+            seeds.put(id(index), Ok(Arc::new(DataKey::generate().0)));
         }
         assert!(seeds.get(&id(0)).is_some());
         seeds.put(id(SEEDS_MAX), Ok(Arc::new(DataKey::generate().0)));
-        let kept = [0, 1, 2, SEEDS_MAX].map(|number| seeds.get(&id(number)).is_some());
+        let kept = [0, 1, 2, SEEDS_MAX].map(|index| seeds.get(&id(index)).is_some());
         assert_eq!((seeds.len(), kept), (SEEDS_MAX, [true, false, true, true]));
     }
 
     #[test]
     fn failed_seeds_are_retried_with_exponential_backoff() {
-        let mut seeds = Seeds::default();
+        let mut seeds = SeedCache::default();
         let start = Instant::now();
-        let mut tried = Vec::new();
+        let mut retried_at = Vec::new();
         for second in 0..200 {
             seeds.put(id(0), Err(TransformError::kms(anyhow::anyhow!("no"))));
-            if seeds.try_again(start + Duration::from_secs(second), second == 170) {
-                tried.push(second);
+            if seeds.evict_failed_if_due(start + Duration::from_secs(second), second == 170) {
+                retried_at.push(second);
             }
         }
-        assert_eq!(tried, [0, 20, 60, 140, 170, 190]);
+        assert_eq!(retried_at, [0, 20, 60, 140, 170, 190]);
         seeds.put(id(0), Ok(Arc::new(DataKey::generate().0)));
-        assert!(!seeds.try_again(start, true), "no failed seed remains to retry");
+        assert!(!seeds.evict_failed_if_due(start, true), "no failed seed remains to retry");
     }
 }

@@ -25,16 +25,16 @@ use crate::{
     testing,
 };
 
-const PLAIN: &[u8] =
+const PLAINTEXT: &[u8] =
     br#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s"},"data":{"a":"dmFsdWU="}}"#;
-const PLACE: &str = "/registry/secrets/default/s";
+const STORE_KEY: &str = "/registry/secrets/default/s";
 
 /// A fake KMS plugin that encrypts by reversing the bytes. Holds the current key ID.
 #[derive(Clone)]
-struct Backwards(Arc<Mutex<String>>);
+struct ReversingPlugin(Arc<Mutex<String>>);
 
 #[tonic::async_trait]
-impl KeyManagementService for Backwards {
+impl KeyManagementService for ReversingPlugin {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let key_id = self.0.lock().clone();
         Ok(Response::new(StatusResponse {
@@ -74,7 +74,7 @@ fn plugin(socket: &Path, key: &Arc<Mutex<String>>) -> CancellationToken {
     let _ = std::fs::remove_file(socket);
     let stream = UnixListenerStream::new(UnixListener::bind(socket).unwrap());
     let stop = CancellationToken::new();
-    let service = KeyManagementServiceServer::new(Backwards(Arc::clone(key)));
+    let service = KeyManagementServiceServer::new(ReversingPlugin(Arc::clone(key)));
     let stopped = stop.clone().cancelled_owned();
     tokio::spawn(
         tonic::transport::Server::builder()
@@ -115,7 +115,7 @@ fn secrets() -> &'static Resource {
 
 async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, TransformError> {
     encryption.unlock(stored).await;
-    encryption.open(secrets(), PLACE, stored)
+    encryption.open(secrets(), STORE_KEY, stored)
 }
 
 #[tokio::test]
@@ -123,16 +123,16 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     let directory = tempfile::tempdir().unwrap();
     let key = Arc::new(Mutex::new("one".to_owned()));
     let _plugin = plugin(&directory.path().join("socket"), &key);
-    let one = start(directory.path()).await;
+    let first_server = start(directory.path()).await;
     let other = start(directory.path()).await;
-    one.health().unwrap().unwrap();
-    let stored = one.seal(secrets(), PLACE, PLAIN.into()).unwrap();
+    first_server.health().unwrap().unwrap();
+    let stored = first_server.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
     assert!(!stored.windows(6).any(|bytes| bytes == b"Secret"));
-    for server in [&one, &other] {
+    for server in [&first_server, &other] {
         assert_eq!(
             open(server, &stored).await.unwrap(),
-            Opened { value: PLAIN.into(), stale: false }
+            Opened { value: PLAINTEXT.into(), stale: false }
         );
     }
     // The value is bound to its store key, and plaintext values remain readable.
@@ -140,13 +140,13 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
         other.open(secrets(), "/registry/secrets/default/t", &stored).unwrap_err().to_string(),
         "cipher: message authentication failed"
     );
-    assert!(open(&one, &PLAIN.into()).await.unwrap().stale);
+    assert!(open(&first_server, &PLAINTEXT.into()).await.unwrap().stale);
     // Old values are stale once a server has observed the key rotation.
     *key.lock() = "two".to_owned();
-    let again = start(directory.path()).await;
-    assert!(open(&again, &stored).await.unwrap().stale);
-    let renewed = again.seal(secrets(), PLACE, PLAIN.into()).unwrap();
-    assert!(!open(&again, &renewed).await.unwrap().stale);
+    let restarted = start(directory.path()).await;
+    assert!(open(&restarted, &stored).await.unwrap().stale);
+    let renewed = restarted.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
+    assert!(!open(&restarted, &renewed).await.unwrap().stale);
 }
 
 #[tokio::test]
@@ -162,34 +162,37 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     });
     let metrics = Metrics::new("a".to_owned());
     let source = |stored: &Bytes| envelope::decode(stored.clone()).unwrap().encrypted_dek_source;
-    let seal = |now: Timestamp| service.seal(PLAIN, PLACE.as_bytes(), now);
-    assert_eq!(seal(Timestamp::now()).unwrap_err().to_string(), "got unexpected nil transformer");
+    let encrypt = |now: Timestamp| service.seal(PLAINTEXT, STORE_KEY.as_bytes(), now);
+    assert_eq!(
+        encrypt(Timestamp::now()).unwrap_err().to_string(),
+        "got unexpected nil transformer"
+    );
     service.check(&metrics).await.unwrap();
-    let first = seal(Timestamp::now()).unwrap();
+    let first = encrypt(Timestamp::now()).unwrap();
     service.check(&metrics).await.unwrap();
     assert_eq!(
-        source(&seal(Timestamp::now()).unwrap()),
+        source(&encrypt(Timestamp::now()).unwrap()),
         source(&first),
         "the seed is reused while the key ID is unchanged"
     );
     *key.lock() = "two".to_owned();
     service.check(&metrics).await.unwrap();
-    let second = seal(Timestamp::now()).unwrap();
+    let second = encrypt(Timestamp::now()).unwrap();
     assert_ne!(source(&second), source(&first));
     assert_eq!(
         (
-            service.open(&first, PLACE.as_bytes()).unwrap().stale,
-            service.open(&second, PLACE.as_bytes()).unwrap().stale
+            service.open(&first, STORE_KEY.as_bytes()).unwrap().stale,
+            service.open(&second, STORE_KEY.as_bytes()).unwrap().stale
         ),
         (true, false)
     );
     running.cancel();
     key.lock().clear();
     assert!(service.check(&metrics).await.is_err());
-    assert!(seal(Timestamp::now()).is_ok(), "writes succeed until the seed expires");
+    assert!(encrypt(Timestamp::now()).is_ok(), "writes succeed until the seed expires");
     let later = Timestamp::now() + SignedDuration::from_mins(4);
     assert!(
-        seal(later)
+        encrypt(later)
             .unwrap_err()
             .to_string()
             .starts_with("encryptedDEKSource with keyID hash \"sha256:")
@@ -202,16 +205,17 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     let socket = directory.path().join("socket");
     let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
-    let stored = start(directory.path()).await.seal(secrets(), PLACE, PLAIN.into()).unwrap();
+    let stored =
+        start(directory.path()).await.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
     running.cancel();
     std::fs::remove_file(&socket).unwrap();
     let encryption = start(directory.path()).await;
     let mut changes = encryption.changes();
-    let problem = encryption.health().unwrap().unwrap_err().to_string();
+    let health_error = encryption.health().unwrap().unwrap_err().to_string();
     assert!(
-        problem
+        health_error
             .starts_with("kms-provider-0: failed to perform status section of the healthz check"),
-        "{problem}"
+        "{health_error}"
     );
     let error = open(&encryption, &stored).await.unwrap_err().to_string();
     assert!(
@@ -220,7 +224,7 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     );
     let _running = plugin(&socket, &key);
     tokio::time::timeout(Duration::from_secs(30), changes.next()).await.unwrap();
-    assert_eq!(open(&encryption, &stored).await.unwrap().value, PLAIN);
+    assert_eq!(open(&encryption, &stored).await.unwrap().value, PLAINTEXT);
     encryption.health().unwrap().unwrap();
 }
 
@@ -232,12 +236,12 @@ async fn server_serves_secret_encrypted_by_another_server() {
     let other = start(directory.path()).await;
     let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default"},"data":{"a":"dmFsdWU="}}"#;
-    let value = other.seal(secrets(), PLACE, secret.into()).unwrap();
-    let put = etcdserverpb::PutRequest { key: PLACE.into(), value, ..Default::default() };
+    let value = other.seal(secrets(), STORE_KEY, secret.into()).unwrap();
+    let put = etcdserverpb::PutRequest { key: STORE_KEY.into(), value, ..Default::default() };
     handle.server().options.kv.put(put).await.unwrap();
-    let answer =
+    let response =
         testing::send(&handle, Method::GET, "/api/v1/namespaces/default/secrets/s", &[], "").await;
-    assert_eq!(answer.json()["data"]["a"], "dmFsdWU=", "{:?}", answer.body);
+    assert_eq!(response.json()["data"]["a"], "dmFsdWU=", "{:?}", response.body);
     let health = testing::send(&handle, Method::GET, "/readyz/kms-providers", &[], "").await;
     assert_eq!(&health.body[..], b"ok");
 }

@@ -2,6 +2,9 @@
 //! store.
 #![allow(clippy::unwrap_used)]
 
+mod conversion;
+mod transport;
+
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering},
@@ -22,16 +25,16 @@ use crate::{
     },
 };
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const CONFIGURATIONS: &str = "/apis/admissionregistration.k8s.io/v1";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const ADMISSION_API: &str = "/apis/admissionregistration.k8s.io/v1";
 
-async fn ask(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16, Value) {
+async fn call_as_admin(handle: &Handle, method: Method, path: &str, body: &Value) -> (u16, Value) {
     let (code, body) =
         call(handle, &UserInfo::authenticated("ann", ["system:masters"]), method, path, body).await;
     (code.as_u16(), body)
 }
 
-fn map(name: &str, labels: Value) -> Value {
+fn config_map(name: &str, labels: Value) -> Value {
     json!({ "metadata": { "name": name, "labels": labels }, "data": { "a": "b" } })
 }
 
@@ -43,9 +46,9 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
     match request.uri().path() {
         "/deny" => {
             response["allowed"] = json!(false);
-            let who = &review["request"]["userInfo"]["username"];
+            let user = &review["request"]["userInfo"]["username"];
             response["status"] =
-                json!({ "code": 418, "message": format!("{who} may not"), "reason": "Teapot" });
+                json!({ "code": 418, "message": format!("{user} may not"), "reason": "Teapot" });
             response["warnings"] = json!(["mind the label"]);
         }
         "/patch" => {
@@ -139,7 +142,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
     )
 }
 
-fn hook(name: &str, client: Value, own: Value) -> Value {
+fn hook(name: &str, client: Value, overrides: Value) -> Value {
     let mut hook = json!({
         "name": name,
         "clientConfig": client,
@@ -153,7 +156,7 @@ fn hook(name: &str, client: Value, own: Value) -> Value {
             "resources": ["configmaps"],
         }],
     });
-    for (field, value) in own.as_object().into_iter().flatten() {
+    for (field, value) in overrides.as_object().into_iter().flatten() {
         hook[field] = value.clone();
     }
     hook
@@ -164,7 +167,7 @@ async fn configure(handle: &Handle, kind: &str, hooks: &[Value]) {
     let plural = format!("{}s", kind.to_lowercase());
     let body = json!({ "metadata": { "name": "hooks" }, "webhooks": hooks });
     let (code, body) =
-        ask(handle, Method::POST, &format!("{CONFIGURATIONS}/{plural}"), &body).await;
+        call_as_admin(handle, Method::POST, &format!("{ADMISSION_API}/{plural}"), &body).await;
     assert_eq!(code, 201, "{body}");
     let revision: i64 = body["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     handle.server().storage.wait_for(revision).await.unwrap();
@@ -174,24 +177,24 @@ async fn configure(handle: &Handle, kind: &str, hooks: &[Value]) {
 async fn validating_webhooks_deny_and_honour_failure_policy() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
-    let at = |path: &str| server.client_config(path);
-    let mut stranger = at("/deny");
-    stranger["caBundle"] = json!(TestCa::new().bundle());
+    let client_config = |path: &str| server.client_config(path);
+    let mut untrusted = client_config("/deny");
+    untrusted["caBundle"] = json!(TestCa::new().bundle());
     let ignored = json!({ "failurePolicy": "Ignore" });
-    let quick = json!({ "timeoutSeconds": 1 });
+    let short = json!({ "timeoutSeconds": 1 });
     let condition = json!([{ "name": "named", "expression": "object.metadata.name != 'spared'" }]);
     let hooks = [
-        hook("deny.example.com", at("/deny"), json!({ "matchConditions": condition })),
-        hook("silent.example.com", at("/silent"), quick),
+        hook("deny.example.com", client_config("/deny"), json!({ "matchConditions": condition })),
+        hook("silent.example.com", client_config("/silent"), short),
         hook(
             "late.example.com",
-            at("/silent"),
+            client_config("/silent"),
             json!({ "timeoutSeconds": 1, "failurePolicy": "Ignore" }),
         ),
-        hook("broken.example.com", at("/broken"), json!({})),
-        hook("spared.example.com", at("/broken"), ignored),
-        hook("other.example.com", at("/other"), json!({})),
-        hook("stranger.example.com", stranger, json!({})),
+        hook("broken.example.com", client_config("/broken"), json!({})),
+        hook("spared.example.com", client_config("/broken"), ignored),
+        hook("other.example.com", client_config("/other"), json!({})),
+        hook("stranger.example.com", untrusted, json!({})),
     ];
     configure(&handle, "ValidatingWebhookConfiguration", &hooks).await;
     let cases = [
@@ -216,34 +219,42 @@ async fn validating_webhooks_deny_and_honour_failure_policy() {
         ("other", "other", 500, "received invalid webhook response: expected response.uid="),
         ("stranger", "stranger", 500, "x509: certificate signed by unknown authority"),
     ];
-    let works = cases.map(|(name, label, code, words)| {
+    let checks = cases.map(|(name, label, code, expected_message)| {
         let handle = &handle;
         async move {
-            let (found, body) =
-                ask(handle, Method::POST, MAPS, &map(name, json!({ "hook": label }))).await;
+            let (actual, body) = call_as_admin(
+                handle,
+                Method::POST,
+                CONFIG_MAPS,
+                &config_map(name, json!({ "hook": label })),
+            )
+            .await;
             let message = body["message"].as_str().unwrap_or_default();
-            assert!(found == code && message.contains(words), "{name}: {found} {body}");
+            assert!(
+                actual == code && message.contains(expected_message),
+                "{name}: {actual} {body}"
+            );
         }
     });
-    futures::future::join_all(works).await;
-    let (code, _) = ask(
+    futures::future::join_all(checks).await;
+    let (code, _) = call_as_admin(
         &handle,
         Method::PATCH,
-        &format!("{MAPS}/unlabelled"),
+        &format!("{CONFIG_MAPS}/unlabelled"),
         &json!({ "metadata": { "labels": { "hook": "deny" } } }),
     )
     .await;
     assert_eq!(code, 200, "the webhook's rules match only CREATE");
-    let wrong = hook(
+    let invalid = hook(
         "wrong.example.com",
-        at("/deny"),
+        client_config("/deny"),
         json!({ "matchConditions": [{ "name": "x", "expression": "... [] bad" }] }),
     );
-    let body = json!({ "metadata": { "name": "wrong" }, "webhooks": [wrong] });
-    let (code, body) = ask(
+    let body = json!({ "metadata": { "name": "wrong" }, "webhooks": [invalid] });
+    let (code, body) = call_as_admin(
         &handle,
         Method::POST,
-        &format!("{CONFIGURATIONS}/validatingwebhookconfigurations"),
+        &format!("{ADMISSION_API}/validatingwebhookconfigurations"),
         &body,
     )
     .await;
@@ -258,11 +269,12 @@ async fn bindings_and_reviews_are_admitted_with_their_name_and_resource() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, |request: Request<Bytes>| async move {
         let review: Value = serde_json::from_slice(request.body()).unwrap();
-        let sent_request = &review["request"];
+        let admission_request = &review["request"];
         let message = ["/name", "/resource/resource", "/subResource"]
-            .map(|field| sent_request.pointer(field).and_then(Value::as_str));
+            .map(|field| admission_request.pointer(field).and_then(Value::as_str));
         let status = json!({ "message": message.map(Option::unwrap_or_default).join("|") });
-        let response = json!({ "uid": sent_request["uid"], "allowed": false, "status": status });
+        let response =
+            json!({ "uid": admission_request["uid"], "allowed": false, "status": status });
         answer_json(
             200,
             &json!({
@@ -279,18 +291,20 @@ async fn bindings_and_reviews_are_admitted_with_their_name_and_resource() {
         "apiVersions": ["*"],
         "resources": resources,
     }]);
-    let own = json!({ "rules": rules, "objectSelector": {} });
-    let hook = hook("name.example.com", server.await.client_config("/"), own);
+    let overrides = json!({ "rules": rules, "objectSelector": {} });
+    let hook = hook("name.example.com", server.await.client_config("/"), overrides);
     configure(&handle, "ValidatingWebhookConfiguration", &[hook]).await;
     let binding = json!({ "metadata": { "name": "a" }, "target": { "kind": "Node", "name": "n" } });
     let review = json!({ "metadata": { "name": "a" }, "spec": { "token": "t" } });
-    for (path, body, words) in [
+    for (path, body, expected_message) in [
         ("/api/v1/namespaces/default/bindings", &binding, "a|bindings|"),
         ("/api/v1/namespaces/default/pods/a/binding", &binding, "a|pods|binding"),
         ("/apis/authentication.k8s.io/v1/tokenreviews", &review, "a|tokenreviews|"),
     ] {
-        let (code, body) = ask(&handle, Method::POST, path, body).await;
-        let message = format!("admission webhook \"name.example.com\" denied the request: {words}");
+        let (code, body) = call_as_admin(&handle, Method::POST, path, body).await;
+        let message = format!(
+            "admission webhook \"name.example.com\" denied the request: {expected_message}"
+        );
         assert_eq!((code, &body["message"]), (400, &json!(message)), "{body}");
     }
 }
@@ -316,17 +330,18 @@ async fn denied_update_or_delete_calls_the_webhook_exactly_once() {
         server.client_config("/deny"),
         json!({ "rules": rules, "objectSelector": {} }),
     );
-    let (_, made) = ask(&handle, Method::POST, MAPS, &map("a", json!({}))).await;
-    let revision: i64 = made["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
+    let (_, created) =
+        call_as_admin(&handle, Method::POST, CONFIG_MAPS, &config_map("a", json!({}))).await;
+    let revision: i64 = created["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     configure(&handle, "ValidatingWebhookConfiguration", &[deny]).await;
     handle.server().storage.wait_for(revision).await.unwrap();
-    let path = format!("{MAPS}/a");
+    let path = format!("{CONFIG_MAPS}/a");
     let change = json!({ "data": { "a": "c" } });
     for (method, body) in
-        [(Method::PATCH, change), (Method::DELETE, Value::Null), (Method::PUT, made)]
+        [(Method::PATCH, change), (Method::DELETE, Value::Null), (Method::PUT, created)]
     {
         let before = reviews.load(Ordering::Relaxed);
-        assert_eq!(ask(&handle, method.clone(), &path, &body).await.0, 418, "{method}");
+        assert_eq!(call_as_admin(&handle, method.clone(), &path, &body).await.0, 418, "{method}");
         assert_eq!(reviews.load(Ordering::Relaxed) - before, 1, "{method}");
     }
 }
@@ -344,14 +359,21 @@ async fn mutating_webhook_patches_are_persisted() {
     let hooks =
         [hook("patch.example.com", server.client_config("/patch"), json!({ "rules": rules }))];
     configure(&handle, "MutatingWebhookConfiguration", &hooks).await;
-    let (code, body) =
-        ask(&handle, Method::POST, MAPS, &map("patched", json!({ "hook": "patch" }))).await;
+    let (code, body) = call_as_admin(
+        &handle,
+        Method::POST,
+        CONFIG_MAPS,
+        &config_map("patched", json!({ "hook": "patch" })),
+    )
+    .await;
     assert_eq!((code, &body["data"]), (201, &json!({ "a": "b", "mutated": "CREATE" })), "{body}");
-    let (_, stored) = ask(&handle, Method::GET, &format!("{MAPS}/patched"), &Value::Null).await;
+    let (_, stored) =
+        call_as_admin(&handle, Method::GET, &format!("{CONFIG_MAPS}/patched"), &Value::Null).await;
     assert_eq!(stored["data"]["mutated"], "CREATE");
     assert_eq!(stored["metadata"]["managedFields"][0]["operation"], "Update", "{stored}");
     let change = json!({ "data": { "c": "d" } });
-    let (_, body) = ask(&handle, Method::PATCH, &format!("{MAPS}/patched"), &change).await;
+    let (_, body) =
+        call_as_admin(&handle, Method::PATCH, &format!("{CONFIG_MAPS}/patched"), &change).await;
     assert_eq!(body["data"], json!({ "a": "b", "c": "d", "mutated": "UPDATE" }), "{body}");
     let owned = &body["metadata"]["managedFields"][0]["fieldsV1"]["f:data"];
     assert_eq!(
@@ -359,7 +381,8 @@ async fn mutating_webhook_patches_are_persisted() {
         json!({ ".": {}, "f:a": {}, "f:c": {} }),
         "fields that a webhook adds have no manager"
     );
-    let (_, body) = ask(&handle, Method::POST, MAPS, &map("plain", json!({}))).await;
+    let (_, body) =
+        call_as_admin(&handle, Method::POST, CONFIG_MAPS, &config_map("plain", json!({}))).await;
     assert_eq!(body["data"], json!({ "a": "b" }));
 }
 
@@ -375,14 +398,14 @@ async fn webhook_gets_no_server_assigned_fields_and_cannot_change_kind_or_namesp
     )
     .await;
     let unnamed = json!({ "metadata": { "generateName": "a-" }, "data": { "a": "b" } });
-    let (code, made) = ask(&handle, Method::POST, MAPS, &unnamed).await;
-    assert_eq!((code, &made["data"]["seen"]), (201, &json!("0")), "{made}");
+    let (code, created) = call_as_admin(&handle, Method::POST, CONFIG_MAPS, &unnamed).await;
+    assert_eq!((code, &created["data"]["seen"]), (201, &json!("0")), "{created}");
     assert!(
-        made["metadata"]["name"].as_str().unwrap().starts_with("a-")
-            && made["metadata"]["uid"].is_string(),
-        "{made}"
+        created["metadata"]["name"].as_str().unwrap().starts_with("a-")
+            && created["metadata"]["uid"].is_string(),
+        "{created}"
     );
-    for (what, code, words) in [
+    for (action, code, expected_message) in [
         (
             "move",
             400,
@@ -396,9 +419,14 @@ async fn webhook_gets_no_server_assigned_fields_and_cannot_change_kind_or_namesp
              \"/metadata/annotations/a\": missing value",
         ),
     ] {
-        let (found, body) =
-            ask(&handle, Method::POST, MAPS, &map(what, json!({ "do": what }))).await;
-        assert_eq!((found, body["message"].as_str().unwrap()), (code, words));
+        let (actual, body) = call_as_admin(
+            &handle,
+            Method::POST,
+            CONFIG_MAPS,
+            &config_map(action, json!({ "do": action })),
+        )
+        .await;
+        assert_eq!((actual, body["message"].as_str().unwrap()), (code, expected_message));
     }
 }
 
@@ -408,12 +436,17 @@ async fn kind_removed_by_webhook_is_restored() {
     let server = Extension::start(&["localhost"], None, webhook).await;
     let hooks = [hook("seen.example.com", server.client_config("/seen"), json!({}))];
     configure(&handle, "MutatingWebhookConfiguration", &hooks).await;
-    let (code, made) =
-        ask(&handle, Method::POST, MAPS, &map("a", json!({ "hook": "seen", "do": "lose" }))).await;
+    let (code, created) = call_as_admin(
+        &handle,
+        Method::POST,
+        CONFIG_MAPS,
+        &config_map("a", json!({ "hook": "seen", "do": "lose" })),
+    )
+    .await;
     assert_eq!(
-        (code, &made["kind"], &made["dota"]),
+        (code, &created["kind"], &created["dota"]),
         (201, &json!("ConfigMap"), &Value::Null),
-        "{made}"
+        "{created}"
     );
 }
 
@@ -421,9 +454,16 @@ async fn kind_removed_by_webhook_is_restored() {
 async fn injected_container_is_defaulted_by_reinvoked_plugins() {
     let handle = testing::server().await;
     let server = Extension::start(&["localhost"], None, webhook).await;
-    let account = json!({ "metadata": { "name": "default" } });
+    let service_account = json!({ "metadata": { "name": "default" } });
     assert_eq!(
-        ask(&handle, Method::POST, "/api/v1/namespaces/default/serviceaccounts", &account).await.0,
+        call_as_admin(
+            &handle,
+            Method::POST,
+            "/api/v1/namespaces/default/serviceaccounts",
+            &service_account
+        )
+        .await
+        .0,
         201
     );
     let range = json!({
@@ -431,7 +471,9 @@ async fn injected_container_is_defaulted_by_reinvoked_plugins() {
         "spec": { "limits": [{ "type": "Container", "default": { "cpu": "500m" } }] },
     });
     assert_eq!(
-        ask(&handle, Method::POST, "/api/v1/namespaces/default/limitranges", &range).await.0,
+        call_as_admin(&handle, Method::POST, "/api/v1/namespaces/default/limitranges", &range)
+            .await
+            .0,
         201
     );
     let rules = json!([{
@@ -457,7 +499,8 @@ async fn injected_container_is_defaulted_by_reinvoked_plugins() {
         "metadata": { "name": "a" },
         "spec": { "containers": [{ "name": "own", "image": "x" }] },
     });
-    let (code, pod) = ask(&handle, Method::POST, "/api/v1/namespaces/default/pods", &pod).await;
+    let (code, pod) =
+        call_as_admin(&handle, Method::POST, "/api/v1/namespaces/default/pods", &pod).await;
     assert_eq!(code, 201, "{pod}");
     let containers = pod["spec"]["containers"].as_array().unwrap();
     assert_eq!(
@@ -474,267 +517,5 @@ async fn injected_container_is_defaulted_by_reinvoked_plugins() {
     assert_eq!(
         pod["metadata"]["annotations"]["mounts"], "2",
         "the IfNeeded webhook is reinvoked with the injected container: {pod}"
-    );
-}
-
-/// A conversion webhook that maps `host` in `v1` to `address` in `v2` and back.
-async fn converter(request: Request<Bytes>) -> Response<Full<Bytes>> {
-    let review: Value = serde_json::from_slice(request.body()).unwrap();
-    let wanted = &review["request"]["desiredAPIVersion"];
-    let convert = |object: &Value| {
-        let mut object = object.clone();
-        let (from, to) =
-            if wanted == "example.com/v2" { ("host", "address") } else { ("address", "host") };
-        object["apiVersion"] = wanted.clone();
-        // Makes a round trip observable.
-        object["metadata"]["labels"]["via"] = json!(from);
-        if let Some(value) = object["spec"].as_object_mut().and_then(|spec| spec.remove(from)) {
-            object["spec"][to] = value;
-        }
-        object
-    };
-    let objects: Vec<Value> =
-        review["request"]["objects"].as_array().unwrap().iter().map(convert).collect();
-    let failed = objects.iter().any(|object| object["spec"]["bad"] == true);
-    let result = if failed {
-        json!({ "status": "Failure", "message": "no such address" })
-    } else {
-        json!({ "status": "Success" })
-    };
-    let response =
-        json!({ "uid": review["request"]["uid"], "result": result, "convertedObjects": objects });
-    answer_json(
-        200,
-        &json!({
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "ConversionReview",
-            "response": response,
-        }),
-    )
-}
-
-#[tokio::test]
-async fn conversion_webhook_converts_between_versions() {
-    let handle = testing::server().await;
-    let server = Extension::start(&["localhost"], None, converter).await;
-    let version = |name: &str, storage: bool, field: &str| {
-        let mut spec = json!({
-            "type": "object",
-            "properties": { field: { "type": "string" }, "bad": { "type": "boolean" } },
-        });
-        if !storage {
-            spec["properties"]["lost"] = json!({ "type": "string" });
-            spec["properties"]["note"] =
-                json!({ "type": "string", "default": "what is written in this version gets it" });
-        }
-        let schema =
-            json!({ "openAPIV3Schema": { "type": "object", "properties": { "spec": spec } } });
-        let selectable = json!([{ "jsonPath": format!(".spec.{field}") }]);
-        json!({
-            "name": name,
-            "served": true,
-            "storage": storage,
-            "schema": schema,
-            "selectableFields": selectable,
-        })
-    };
-    let client = server.client_config("/convert");
-    let definition = json!({
-        "apiVersion": "apiextensions.k8s.io/v1",
-        "kind": "CustomResourceDefinition",
-        "metadata": { "name": "links.example.com" },
-        "spec": {
-            "group": "example.com",
-            "scope": "Namespaced",
-            "names": { "plural": "links", "kind": "Link" },
-            "versions": [version("v1", true, "host"), version("v2", false, "address")],
-            "conversion": {
-                "strategy": "Webhook",
-                "webhook": { "clientConfig": client, "conversionReviewVersions": ["v1"] },
-            },
-        },
-    });
-    let (code, body) = ask(
-        &handle,
-        Method::POST,
-        "/apis/apiextensions.k8s.io/v1/customresourcedefinitions",
-        &definition,
-    )
-    .await;
-    assert_eq!(code, 201, "{body}");
-    let path = |version: &str| format!("/apis/example.com/{version}/namespaces/default/links");
-    eventually(async || {
-        (ask(&handle, Method::GET, &path("v2"), &Value::Null).await.0 == 200).then_some(())
-    })
-    .await;
-    let link = json!({
-        "apiVersion": "example.com/v1",
-        "kind": "Link",
-        "metadata": { "name": "a" },
-        "spec": { "host": "h" },
-    });
-    let (code, body) = ask(&handle, Method::POST, &path("v1"), &link).await;
-    assert_eq!(code, 201, "{body}");
-    let (_, found) = ask(&handle, Method::GET, &format!("{}/a", path("v2")), &Value::Null).await;
-    assert_eq!(
-        (&found["spec"], &found["apiVersion"]),
-        (&json!({ "address": "h" }), &json!("example.com/v2"))
-    );
-    let stored = ask(&handle, Method::GET, &format!("{}/a", path("v1")), &Value::Null).await;
-    let change = json!({ "spec": { "address": "j" } });
-    let dry = format!("{}/a?dryRun=All", path("v2"));
-    let (code, shown) = ask(&handle, Method::PATCH, &dry, &change).await;
-    assert_eq!((code, &shown["spec"]["address"]), (200, &json!("j")), "{shown}");
-    assert_eq!(
-        ask(&handle, Method::GET, &format!("{}/a", path("v1")), &Value::Null).await,
-        stored,
-        "a dry run stores nothing"
-    );
-    let second = json!({
-        "apiVersion": "example.com/v2",
-        "kind": "Link",
-        "metadata": { "name": "b" },
-        "spec": { "address": "i", "lost": "x" },
-    });
-    let (code, body) =
-        ask(&handle, Method::POST, &format!("{}?dryRun=All", path("v2")), &second).await;
-    assert_eq!(
-        (code, &body["spec"]),
-        (201, &json!({ "address": "i" })),
-        "fields lost in conversion to the storage version are not returned: {body}"
-    );
-    let (code, body) = ask(&handle, Method::POST, &path("v2"), &second).await;
-    assert_eq!((code, &body["spec"]), (201, &json!({ "address": "i" })), "{body}");
-    let (_, list) = ask(&handle, Method::GET, &path("v1"), &Value::Null).await;
-    let hosts: Vec<_> = list["items"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|item| item["spec"]["host"].as_str().unwrap())
-        .collect();
-    assert_eq!(hosts, ["h", "i"]);
-    let by_address = format!("{}?fieldSelector=spec.address%3Di", path("v2"));
-    let (_, selected) = ask(&handle, Method::GET, &by_address, &Value::Null).await;
-    assert_eq!(selected["items"].as_array().unwrap().len(), 1, "{selected}");
-    assert_eq!(
-        selected["items"][0]["metadata"]["name"], "b",
-        "field selectors apply to the requested version"
-    );
-    let (code, _) = ask(&handle, Method::DELETE, &by_address, &Value::Null).await;
-    let (_, left) = ask(&handle, Method::GET, &path("v1"), &Value::Null).await;
-    assert_eq!((code, left["items"].as_array().unwrap().len()), (200, 1), "{left}");
-    let bad = json!({
-        "apiVersion": "example.com/v2",
-        "kind": "Link",
-        "metadata": { "name": "c" },
-        "spec": { "bad": true },
-    });
-    let (code, body) = ask(&handle, Method::POST, &path("v2"), &bad).await;
-    assert!(
-        code == 500 && body["message"].as_str().unwrap().contains("failed: no such address"),
-        "{code} {body}"
-    );
-}
-
-#[tokio::test]
-async fn webhook_timeout_is_capped_by_request_deadline() {
-    let handle = testing::server().await;
-    let server = Extension::start(&["localhost"], None, webhook).await;
-    configure(
-        &handle,
-        "ValidatingWebhookConfiguration",
-        &[hook("hurry.example.com", server.client_config("/hurry"), json!({}))],
-    )
-    .await;
-    for (parameter, expected) in [("", 400), ("?timeout=9s", 201)] {
-        let response = ask(
-            &handle,
-            Method::POST,
-            &format!("{MAPS}{parameter}"),
-            &map("a", json!({ "hook": "hurry" })),
-        )
-        .await;
-        assert_eq!(response.0, expected, "{}", response.1);
-    }
-}
-
-#[tokio::test]
-async fn short_request_timeout_does_not_bypass_fail_open_webhook() {
-    let server = Extension::start(&["localhost"], None, webhook).await;
-    for kind in ["MutatingWebhookConfiguration", "ValidatingWebhookConfiguration"] {
-        let handle = testing::server().await;
-        let hooks = [hook(
-            "silent.example.com",
-            server.client_config("/silent"),
-            json!({ "failurePolicy": "Ignore" }),
-        )];
-        configure(&handle, kind, &hooks).await;
-        let hurried = format!("{MAPS}?timeout=50ms");
-        let (code, body) =
-            ask(&handle, Method::POST, &hurried, &map("a", json!({ "hook": "silent" }))).await;
-        assert_eq!(code, 504, "{kind}: {body}");
-        assert_eq!(
-            ask(&handle, Method::GET, &format!("{MAPS}/a"), &Value::Null).await.0,
-            404,
-            "{kind}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn webhook_calls_use_kubeconfig_credentials() {
-    let server = Extension::start(&["localhost"], None, webhook).await;
-    let webhooks = "{apiVersion: apiserver.config.k8s.io/v1, kind: WebhookAdmissionConfiguration, \
-                    kubeConfigFile: /users}";
-    let plugin = format!("{{name: ValidatingAdmissionWebhook, configuration: {webhooks}}}");
-    let text = format!(
-        "{{apiVersion: apiserver.k8s.io/v1alpha1, kind: AdmissionConfiguration, plugins: \
-         [{plugin}]}}"
-    );
-    let users = format!(
-        "{{users: [{{name: 'localhost:{}', user: {{token: mine}}}}, {{name: '*', user: {{token: \
-         x}}}}]}}",
-        server.port
-    );
-    let mut options = testing::options();
-    options.settings.admission =
-        crate::admission::Configuration::parse(text.as_bytes(), move |_| {
-            Ok(users.clone().into_bytes())
-        })
-        .unwrap();
-    let handle = testing::server_with(options).await;
-    configure(
-        &handle,
-        "ValidatingWebhookConfiguration",
-        &[hook("token.example.com", server.client_config("/token"), json!({}))],
-    )
-    .await;
-    let (code, body) =
-        ask(&handle, Method::POST, MAPS, &map("a", json!({ "hook": "token" }))).await;
-    assert_eq!(code, 201, "{body}");
-}
-
-#[tokio::test]
-async fn webhook_behind_kubernetes_service_is_called_over_loopback() {
-    let handle = testing::server().await;
-    let client = json!({
-        "service": {
-            "namespace": "default",
-            "name": "kubernetes",
-            "path": "/apis/validators.example.com/v1/reviews",
-        },
-    });
-    configure(
-        &handle,
-        "ValidatingWebhookConfiguration",
-        &[hook("itself.example.com", client, json!({}))],
-    )
-    .await;
-    let (code, body) =
-        ask(&handle, Method::POST, MAPS, &map("a", json!({ "hook": "itself" }))).await;
-    let message = body["message"].as_str().unwrap();
-    assert!(
-        code == 500 && message.ends_with("the server could not find the requested resource"),
-        "{code} {message}"
     );
 }
