@@ -21,8 +21,8 @@ mod networks;
 mod ports;
 pub mod repair;
 
-pub use networks::{ServiceNetwork, ServiceNetworks, declared};
-pub use ports::{NodePorts, PREFIX as NODE_PORTS_PREFIX};
+pub use networks::{CidrRanges, ServiceNetwork, ServiceNetworks};
+pub use ports::{InvalidPortRange, NodePorts, PREFIX as NODE_PORTS_PREFIX};
 
 const PREFIX: &str = "/registry/kontiki.io/allocations/";
 
@@ -42,15 +42,15 @@ pub struct AllocationInputs<'a> {
     pub node_ports: NodePorts,
     /// Ranges from ServiceCIDR objects, used for explicitly requested addresses and when `networks`
     /// is full.
-    pub added: &'a [ServiceNetwork],
+    pub ready_ranges: &'a [ServiceNetwork],
     /// Ranges of terminating ServiceCIDRs, closed to new allocations. This lets an operator migrate
     /// Services to another range.
-    pub closed: &'a [ServiceNetwork],
+    pub terminating_ranges: &'a [ServiceNetwork],
     /// Determines where the search for a free value starts.
     pub random: u64,
     /// Whether a key is known to be allocated. May be stale: after a conflict, the caller retries
     /// with updated information.
-    pub taken: &'a dyn Fn(&str) -> bool,
+    pub is_allocated: &'a dyn Fn(&str) -> bool,
     /// UIDs of IPAddresses, one for each family.
     pub uids: &'a [String; 2],
     /// Creation timestamp of new IPAddress objects.
@@ -83,9 +83,10 @@ impl Allocation {
 }
 
 impl AllocationInputs<'_> {
-    fn all(&self) -> impl Iterator<Item = ServiceNetwork> {
-        let own = self.networks.iter().filter(|network| !self.closed.contains(network));
-        own.chain(self.added.iter().copied())
+    fn open_networks(&self) -> impl Iterator<Item = ServiceNetwork> {
+        let configured =
+            self.networks.iter().filter(|network| !self.terminating_ranges.contains(network));
+        configured.chain(self.ready_ranges.iter().copied())
     }
 
     fn ip_address(&self, service: &Value, address: IpAddr) -> Value {
@@ -113,51 +114,52 @@ impl AllocationInputs<'_> {
 
     /// Builds the key and value that record an allocation. `requested` is the Service before any
     /// values were assigned.
-    fn claim(&self, held: Allocation, service: &Value, requested: &Value) -> Claim {
-        let (value, refusal) = match held {
+    fn claim(&self, allocation: Allocation, service: &Value, requested: &Value) -> Claim {
+        let (value, conflict_error) = match allocation {
             Allocation::Address(address) => (
                 stored_bytes(&self.ip_address(service, address)),
-                address_refusal(requested, address),
+                address_conflict_error(requested, address),
             ),
             Allocation::Port(port) => {
                 let owner = format!("{}/{}", meta::namespace(service), meta::name(service));
-                (owner.into(), ports::refusal(port, requested))
+                (owner.into(), ports::conflict_error(port, requested))
             }
         };
-        Claim { key: held.key(), value, conflict_error: refusal }
+        Claim { key: allocation.key(), value, conflict_error }
     }
 }
 
-fn texts<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
+fn strings_at<'a>(service: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
     service.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
 /// The error for an unavailable address. Lists all requested cluster IPs, with an empty string for
 /// each family without one.
-fn refused(requested: &Value, address: &str, why: &str) -> AllocationError {
-    let families = texts(requested, "/spec/ipFamilies").count();
-    let mut list: Vec<&str> = texts(requested, "/spec/clusterIPs").collect();
-    list.resize(list.len().max(families), "");
+fn address_error(requested: &Value, address: &str, message: &str) -> AllocationError {
+    let families = strings_at(requested, "/spec/ipFamilies").count();
+    let mut cluster_ips: Vec<&str> = strings_at(requested, "/spec/clusterIPs").collect();
+    cluster_ips.resize(cluster_ips.len().max(families), "");
     AllocationError::Field(FieldError::invalid(
         "spec.clusterIPs",
-        &json!(list),
-        format!("failed to allocate IP {address}: {why}"),
+        &json!(cluster_ips),
+        format!("failed to allocate IP {address}: {message}"),
     ))
 }
 
 /// The error to return if `address` is already allocated; `None` if it was not explicitly
 /// requested.
-fn address_refusal(requested: &Value, address: IpAddr) -> Option<AllocationError> {
-    let own = texts(requested, "/spec/clusterIPs").find(|own| own.parse() == Ok(address))?;
-    Some(refused(requested, own, "provided IP is already allocated"))
+fn address_conflict_error(requested: &Value, address: IpAddr) -> Option<AllocationError> {
+    let cluster_ip = strings_at(requested, "/spec/clusterIPs")
+        .find(|cluster_ip| cluster_ip.parse() == Ok(address))?;
+    Some(address_error(requested, cluster_ip, "provided IP is already allocated"))
 }
 
 /// The cluster IPs and node ports that a Service uses.
-fn held(service: &Value) -> BTreeSet<Allocation> {
-    let addresses = texts(service, "/spec/clusterIPs")
+fn allocations(service: &Value) -> BTreeSet<Allocation> {
+    let addresses = strings_at(service, "/spec/clusterIPs")
         .filter_map(|address| address.parse().ok())
         .map(Allocation::Address);
-    addresses.chain(ports::held(service).into_iter().map(Allocation::Port)).collect()
+    addresses.chain(ports::used_by(service).into_iter().map(Allocation::Port)).collect()
 }
 
 /// Assigns missing cluster IPs and node ports, and returns the keys that the write must claim and
@@ -165,67 +167,73 @@ fn held(service: &Value) -> BTreeSet<Allocation> {
 pub fn allocate(
     service: &mut Value,
     old: Option<&Value>,
-    choice: &AllocationInputs<'_>,
+    inputs: &AllocationInputs<'_>,
 ) -> Result<KeyClaims, AllocationError> {
     let requested = service.clone();
-    let before = old.map(held).unwrap_or_default();
+    let old_allocations = old.map(allocations).unwrap_or_default();
     if text(service, "/spec/type") != "ExternalName" && text(service, "/spec/clusterIP") != "None" {
-        let addresses = addresses(service, &before, choice)?;
+        let addresses = select_cluster_ips(service, &old_allocations, inputs)?;
         service["spec"]["clusterIP"] = json!(addresses.first());
         service["spec"]["clusterIPs"] = json!(addresses);
     }
-    ports::allocate(service, old, choice)?;
-    let after = held(service);
-    let take =
-        after.difference(&before).map(|held| choice.claim(*held, service, &requested)).collect();
+    ports::allocate(service, old, inputs)?;
+    let new_allocations = allocations(service);
+    let acquire = new_allocations
+        .difference(&old_allocations)
+        .map(|allocation| inputs.claim(*allocation, service, &requested))
+        .collect();
     Ok(KeyClaims {
-        acquire: take,
-        release: before.difference(&after).map(|held| held.key()).collect(),
+        acquire,
+        release: old_allocations
+            .difference(&new_allocations)
+            .map(|allocation| allocation.key())
+            .collect(),
         range_read: None,
     })
 }
 
 /// Returns the Service's existing or requested addresses, plus a free one for each remaining IP
 /// family.
-fn addresses(
+fn select_cluster_ips(
     service: &Value,
-    before: &BTreeSet<Allocation>,
-    choice: &AllocationInputs<'_>,
+    old_allocations: &BTreeSet<Allocation>,
+    inputs: &AllocationInputs<'_>,
 ) -> Result<Vec<String>, AllocationError> {
-    let mut found: Vec<String> = Vec::new();
-    for own in texts(service, "/spec/clusterIPs") {
-        let is_had = |address| before.contains(&Allocation::Address(address));
-        let is_ours = |address| choice.all().any(|network| network.contains(address));
-        if !own.parse().is_ok_and(|address| is_had(address) || is_ours(address)) {
-            return Err(refused(
+    let mut cluster_ips: Vec<String> = Vec::new();
+    for cluster_ip in strings_at(service, "/spec/clusterIPs") {
+        let was_allocated = |address| old_allocations.contains(&Allocation::Address(address));
+        let is_in_range = |address| inputs.open_networks().any(|network| network.contains(address));
+        if !cluster_ip.parse().is_ok_and(|address| was_allocated(address) || is_in_range(address)) {
+            return Err(address_error(
                 service,
-                own,
+                cluster_ip,
                 "the provided network does not match the current range",
             ));
         }
-        found.push(own.to_owned());
+        cluster_ips.push(cluster_ip.to_owned());
     }
-    for family in texts(service, "/spec/ipFamilies").skip(found.len()) {
-        let mut networks = choice.all().filter(|network| network.family() == family);
+    for family in strings_at(service, "/spec/ipFamilies").skip(cluster_ips.len()) {
+        let mut networks = inputs.open_networks().filter(|network| network.family() == family);
         let free = networks.find_map(|network| {
-            network.choose(choice.random, &|address| (choice.taken)(&address_key(address)))
+            network.choose(inputs.random, &|address| (inputs.is_allocated)(&address_key(address)))
         });
-        let full = || {
+        let range_full_message = || {
             format!(
                 "failed to allocate a serviceIP for Service {:?}: range is full",
                 meta::name(service)
             )
         };
-        found.push(free.ok_or_else(|| AllocationError::Internal(full()))?.to_string());
+        cluster_ips
+            .push(free.ok_or_else(|| AllocationError::Internal(range_full_message()))?.to_string());
     }
-    Ok(found)
+    Ok(cluster_ips)
 }
 
 /// Returns the keys to release when a Service is deleted.
 #[must_use]
 pub fn release(service: &Value) -> KeyClaims {
     KeyClaims {
-        release: held(service).into_iter().map(Allocation::key).collect(),
+        release: allocations(service).into_iter().map(Allocation::key).collect(),
         ..KeyClaims::default()
     }
 }
@@ -237,15 +245,15 @@ mod tests {
 
     use kontiki_api::kinds::service::complete;
 
-    fn choice<'a>(networks: &str, uids: &'a [String; 2]) -> AllocationInputs<'a> {
+    fn inputs<'a>(networks: &str, uids: &'a [String; 2]) -> AllocationInputs<'a> {
         let networks = ServiceNetworks::parse(networks, [10, 0, 0, 1].into()).unwrap();
         AllocationInputs {
             networks,
             node_ports: NodePorts::default(),
-            added: &[],
-            closed: &[],
+            ready_ranges: &[],
+            terminating_ranges: &[],
             random: 0,
-            taken: &|_| false,
+            is_allocated: &|_| false,
             uids,
             now: Timestamp::UNIX_EPOCH,
         }
@@ -255,7 +263,7 @@ mod tests {
         ["four", "six"].map(str::to_owned)
     }
 
-    const DUAL: &str = "10.96.0.0/16,fd00::/112";
+    const DUAL_STACK_CIDRS: &str = "10.96.0.0/16,fd00::/112";
 
     /// A defaulted Service, ready for allocation.
     fn service(spec: Value) -> Value {
@@ -268,10 +276,10 @@ mod tests {
     fn cluster_ip_is_allocated_above_the_static_band() {
         let uids = uids();
         let mut service = service(json!({"type": "ClusterIP"}));
-        let guard = allocate(&mut service, None, &choice("10.96.0.0/16", &uids)).unwrap();
+        let claims = allocate(&mut service, None, &inputs("10.96.0.0/16", &uids)).unwrap();
         assert_eq!(service["spec"]["clusterIP"], "10.96.1.1");
-        assert_eq!(guard.acquire[0].key, "/registry/ipaddresses/10.96.1.1");
-        let address: Value = serde_json::from_slice(&guard.acquire[0].value).unwrap();
+        assert_eq!(claims.acquire[0].key, "/registry/ipaddresses/10.96.1.1");
+        let address: Value = serde_json::from_slice(&claims.acquire[0].value).unwrap();
         assert_eq!(
             address["spec"]["parentRef"],
             json!({"resource": "services", "namespace": "n", "name": "s"})
@@ -285,16 +293,17 @@ mod tests {
     #[test]
     fn secondary_family_address_is_allocated_and_released_independently() {
         let uids = uids();
-        let mut two = service(json!({"type": "ClusterIP", "ipFamilyPolicy": "RequireDualStack"}));
-        let guard = allocate(&mut two, None, &choice(DUAL, &uids)).unwrap();
-        assert_eq!(two["spec"]["clusterIPs"], json!(["10.96.1.1", "fd00::101"]));
-        let made: Vec<Value> = guard
+        let mut dual_stack =
+            service(json!({"type": "ClusterIP", "ipFamilyPolicy": "RequireDualStack"}));
+        let claims = allocate(&mut dual_stack, None, &inputs(DUAL_STACK_CIDRS, &uids)).unwrap();
+        assert_eq!(dual_stack["spec"]["clusterIPs"], json!(["10.96.1.1", "fd00::101"]));
+        let ip_address: Vec<Value> = claims
             .acquire
             .iter()
             .map(|claim| serde_json::from_slice(&claim.value).unwrap())
             .collect();
-        let shown = |made: &Value| {
-            let meta = &made["metadata"];
+        let summary = |ip_address: &Value| {
+            let meta = &ip_address["metadata"];
             (
                 meta["name"].clone(),
                 meta["uid"].clone(),
@@ -303,22 +312,26 @@ mod tests {
         };
         let expected = [("10.96.1.1", "four", "IPv4"), ("fd00::101", "six", "IPv6")];
         assert_eq!(
-            made.iter().map(shown).collect::<Vec<_>>(),
+            ip_address.iter().map(summary).collect::<Vec<_>>(),
             expected.map(|(a, b, c)| (json!(a), json!(b), json!(c)))
         );
-        let mut one = two.clone();
-        one["spec"]["ipFamilyPolicy"] = json!("SingleStack");
-        complete(&mut one, Some(&two), &["IPv4", "IPv6"]).unwrap();
-        let guard = allocate(&mut one, Some(&two), &choice(DUAL, &uids)).unwrap();
+        let mut single_stack = dual_stack.clone();
+        single_stack["spec"]["ipFamilyPolicy"] = json!("SingleStack");
+        complete(&mut single_stack, Some(&dual_stack), &["IPv4", "IPv6"]).unwrap();
+        let claims =
+            allocate(&mut single_stack, Some(&dual_stack), &inputs(DUAL_STACK_CIDRS, &uids))
+                .unwrap();
         assert_eq!(
-            guard,
+            claims,
             KeyClaims {
                 release: vec!["/registry/ipaddresses/fd00::101".to_owned()],
                 ..KeyClaims::default()
             }
         );
-        let guard = allocate(&mut two, Some(&one), &choice(DUAL, &uids)).unwrap();
-        assert_eq!(guard.acquire.len(), 1, "the secondary address is allocated again");
+        let claims =
+            allocate(&mut dual_stack, Some(&single_stack), &inputs(DUAL_STACK_CIDRS, &uids))
+                .unwrap();
+        assert_eq!(claims.acquire.len(), 1, "the secondary address is allocated again");
     }
 
     #[test]
@@ -329,10 +342,10 @@ mod tests {
         );
         let mut new = old.clone();
         new["spec"]["type"] = json!("ClusterIP");
-        let guard = allocate(&mut new, Some(&old), &choice("10.96.0.0/16", &uids)).unwrap();
-        assert_eq!(guard, KeyClaims { release: vec![ports::key(30001)], ..KeyClaims::default() });
+        let claims = allocate(&mut new, Some(&old), &inputs("10.96.0.0/16", &uids)).unwrap();
+        assert_eq!(claims, KeyClaims { release: vec![ports::key(30001)], ..KeyClaims::default() });
         // An existing address is kept even if it is outside the configured range.
-        assert!(allocate(&mut new, Some(&old), &choice("10.97.0.0/16", &uids)).is_ok());
+        assert!(allocate(&mut new, Some(&old), &inputs("10.97.0.0/16", &uids)).is_ok());
     }
 
     #[test]
@@ -340,13 +353,14 @@ mod tests {
         let uids = uids();
         let mut service =
             service(json!({"clusterIP": "10.0.0.1", "ipFamilyPolicy": "PreferDualStack"}));
-        let Err(AllocationError::Field(error)) = allocate(&mut service, None, &choice(DUAL, &uids))
+        let Err(AllocationError::Field(error)) =
+            allocate(&mut service, None, &inputs(DUAL_STACK_CIDRS, &uids))
         else {
-            panic!("it was given")
+            panic!("expected a field error")
         };
-        let wanted = "spec.clusterIPs: Invalid value: [\"10.0.0.1\",\"\"]: failed to allocate IP \
+        let expected = "spec.clusterIPs: Invalid value: [\"10.0.0.1\",\"\"]: failed to allocate IP \
                       10.0.0.1: the provided network does not match the current range";
-        assert_eq!(error.to_string(), wanted);
+        assert_eq!(error.to_string(), expected);
     }
 
     #[test]
@@ -357,17 +371,21 @@ mod tests {
             ("10.0.0.14", Ok("10.0.0.14")),
             ("::", Err("range is full")),
         ] {
-            let taken = |key: &str| key != address_key(free.parse().unwrap());
+            let is_allocated = |key: &str| key != address_key(free.parse().unwrap());
             let mut service = service(json!({"type": "ClusterIP"}));
-            let found = allocate(
+            let result = allocate(
                 &mut service,
                 None,
-                &AllocationInputs { taken: &taken, random: 7, ..choice("10.0.0.0/28", &uids) },
+                &AllocationInputs {
+                    is_allocated: &is_allocated,
+                    random: 7,
+                    ..inputs("10.0.0.0/28", &uids)
+                },
             );
-            match (found, expected) {
+            match (result, expected) {
                 (Ok(_), Ok(address)) => assert_eq!(service["spec"]["clusterIP"], address),
-                (Err(AllocationError::Internal(why)), Err(words)) => {
-                    assert!(why.ends_with(words), "{why}")
+                (Err(AllocationError::Internal(message)), Err(suffix)) => {
+                    assert!(message.ends_with(suffix), "{message}")
                 }
                 other => panic!("{other:?}"),
             }
@@ -383,12 +401,15 @@ mod tests {
                 "status": {"conditions": [{"type": "Ready", "status": ready}]},
             })
         };
-        let mut going = cidr(json!(["10.5.0.0/24"]), "True");
-        going["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
-        let cidrs =
-            [cidr(json!(["203.0.113.0/28"]), "True"), cidr(json!(["10.4.0.0/24"]), "False"), going];
-        let (added, closed) = declared(cidrs.into_iter());
-        let taken = |key: &str| key.contains("/10.");
+        let mut terminating = cidr(json!(["10.5.0.0/24"]), "True");
+        terminating["metadata"] = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
+        let cidrs = [
+            cidr(json!(["203.0.113.0/28"]), "True"),
+            cidr(json!(["10.4.0.0/24"]), "False"),
+            terminating,
+        ];
+        let ranges = CidrRanges::new(cidrs.into_iter());
+        let is_allocated = |key: &str| key.contains("/10.");
         for (spec, is_full, expected) in [
             (json!({}), false, Some("10.96.1.1")),
             (json!({}), true, Some("203.0.113.1")),
@@ -397,19 +418,20 @@ mod tests {
             (json!({"clusterIP": "10.5.0.10"}), false, None),
         ] {
             let mut service = service(spec.clone());
-            let taken: &dyn Fn(&str) -> bool = if is_full { &taken } else { &|_| false };
-            let found = allocate(
+            let is_allocated: &dyn Fn(&str) -> bool =
+                if is_full { &is_allocated } else { &|_| false };
+            let result = allocate(
                 &mut service,
                 None,
                 &AllocationInputs {
-                    taken,
-                    added: &added,
-                    closed: &closed,
-                    ..choice("10.96.0.0/20", &uids)
+                    is_allocated,
+                    ready_ranges: &ranges.ready,
+                    terminating_ranges: &ranges.terminating,
+                    ..inputs("10.96.0.0/20", &uids)
                 },
             );
             assert_eq!(
-                found.ok().map(|_| service["spec"]["clusterIP"].clone()),
+                result.ok().map(|_| service["spec"]["clusterIP"].clone()),
                 expected.map(|address| json!(address)),
                 "{spec}"
             );
@@ -419,35 +441,43 @@ mod tests {
     #[test]
     fn terminating_default_service_cidr_allocates_no_addresses() {
         let uids = uids();
-        let own =
+        let default_cidr =
             |uid: &str| json!({"metadata": {"uid": uid}, "spec": {"cidrs": ["10.96.0.0/16"]}});
-        let mut going = own("a");
-        going["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        let mut terminating = default_cidr("a");
+        terminating["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
-        let mut next = json!({"spec": {"cidrs": ["10.168.0.0/24"]}});
-        let mut same = own("b");
-        next["status"] = ready.clone();
-        same["status"] = ready;
+        let mut replacement = json!({"spec": {"cidrs": ["10.168.0.0/24"]}});
+        let mut recreated = default_cidr("b");
+        replacement["status"] = ready.clone();
+        recreated["status"] = ready;
         for (cidrs, requested, expected) in [
-            (vec![going.clone(), next.clone()], json!({}), Some("10.168.0.17")),
-            (vec![going.clone(), next.clone()], json!({"clusterIP": "10.96.0.9"}), None),
-            (vec![going.clone(), same], json!({"clusterIP": "10.96.0.9"}), Some("10.96.0.9")),
-            (vec![next], json!({}), Some("10.96.1.1")),
-            (vec![going], json!({}), None),
+            (vec![terminating.clone(), replacement.clone()], json!({}), Some("10.168.0.17")),
+            (
+                vec![terminating.clone(), replacement.clone()],
+                json!({"clusterIP": "10.96.0.9"}),
+                None,
+            ),
+            (
+                vec![terminating.clone(), recreated],
+                json!({"clusterIP": "10.96.0.9"}),
+                Some("10.96.0.9"),
+            ),
+            (vec![replacement], json!({}), Some("10.96.1.1")),
+            (vec![terminating], json!({}), None),
         ] {
-            let (added, closed) = declared(cidrs.into_iter());
+            let ranges = CidrRanges::new(cidrs.into_iter());
             let mut service = service(requested);
-            let found = allocate(
+            let result = allocate(
                 &mut service,
                 None,
                 &AllocationInputs {
-                    added: &added,
-                    closed: &closed,
-                    ..choice("10.96.0.0/16", &uids)
+                    ready_ranges: &ranges.ready,
+                    terminating_ranges: &ranges.terminating,
+                    ..inputs("10.96.0.0/16", &uids)
                 },
             );
             assert_eq!(
-                found.ok().map(|_| service["spec"]["clusterIP"].clone()),
+                result.ok().map(|_| service["spec"]["clusterIP"].clone()),
                 expected.map(|address| json!(address))
             );
         }
@@ -456,13 +486,13 @@ mod tests {
     #[test]
     fn conflict_is_an_error_only_for_explicitly_requested_address() {
         let uids = uids();
-        let mut chosen = service(json!({"type": "ClusterIP"}));
-        let guard = allocate(&mut chosen, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        assert_eq!(guard.acquire[0].conflict_error, None);
+        let mut automatic = service(json!({"type": "ClusterIP"}));
+        let claims = allocate(&mut automatic, None, &inputs("10.96.0.0/16", &uids)).unwrap();
+        assert_eq!(claims.acquire[0].conflict_error, None);
         let mut requested = service(json!({"type": "ClusterIP", "clusterIP": "10.96.7.7"}));
-        let guard = allocate(&mut requested, None, &choice("10.96.0.0/16", &uids)).unwrap();
-        let Some(AllocationError::Field(error)) = &guard.acquire[0].conflict_error else {
-            panic!("it is not told")
+        let claims = allocate(&mut requested, None, &inputs("10.96.0.0/16", &uids)).unwrap();
+        let Some(AllocationError::Field(error)) = &claims.acquire[0].conflict_error else {
+            panic!("expected a conflict error")
         };
         assert_eq!(
             error.detail,

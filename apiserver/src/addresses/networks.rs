@@ -8,11 +8,13 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
+use anyhow::{Context, ensure};
 use kontiki_api::object::meta;
 use serde_json::Value;
 
-/// Minimum and maximum size of the band reserved for static allocation.
-const RESERVED: (u64, u64) = (16, 256);
+/// Bounds on the number of addresses in the band reserved for static allocation.
+const RESERVED_MIN: u64 = 16;
+const RESERVED_MAX: u64 = 256;
 /// Minimum number of addresses in the primary Service CIDR.
 const SIZE_MIN: u64 = 8;
 /// Minimum prefix length of an IPv6 Service CIDR.
@@ -54,18 +56,18 @@ impl ServiceNetwork {
 
     /// Number of allocatable addresses: excludes the network address and the IPv4 broadcast
     /// address.
-    fn count(self) -> u64 {
+    fn allocatable_count(self) -> u64 {
         if self.host_bits() >= u64::BITS {
             return u64::MAX;
         }
         self.size().saturating_sub(if self.base.is_ipv4() { 2 } else { 1 })
     }
 
-    /// The address at offset `number`. Offset 1 belongs to the `kubernetes` Service, offset 10 to
+    /// The address at offset `offset`. Offset 1 belongs to the `kubernetes` Service, offset 10 to
     /// cluster DNS.
     #[must_use]
-    pub fn address(self, number: u64) -> IpAddr {
-        with_bits(self.base, bits(self.base) + u128::from(number))
+    pub fn address(self, offset: u64) -> IpAddr {
+        with_bits(self.base, bits(self.base) + u128::from(offset))
     }
 
     /// `IPv4` or `IPv6`.
@@ -77,26 +79,32 @@ impl ServiceNetwork {
     /// Whether `address` is an allocatable address of this range.
     #[must_use]
     pub fn contains(self, address: IpAddr) -> bool {
-        let number = bits(address).checked_sub(bits(self.base));
+        let offset = bits(address).checked_sub(bits(self.base));
         address.is_ipv4() == self.base.is_ipv4()
-            && number.is_some_and(|number| (1..=u128::from(self.count())).contains(&number))
+            && offset
+                .is_some_and(|offset| (1..=u128::from(self.allocatable_count())).contains(&offset))
     }
 
     /// Size of the band reserved for static allocation; zero if the range is too small for one.
-    fn reserved(self) -> u64 {
-        let (least, most) = RESERVED;
-        if self.size() <= least { 0 } else { (self.size() / 16).clamp(least, most) }
+    fn reserved_count(self) -> u64 {
+        if self.size() <= RESERVED_MIN {
+            0
+        } else {
+            (self.size() / 16).clamp(RESERVED_MIN, RESERVED_MAX)
+        }
     }
 
     /// Picks a free address, using the static band only when the rest of the range is full.
     #[must_use]
-    pub fn choose(self, random: u64, is_taken: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        let first = self.reserved() + 1;
-        let last = self.count();
-        let start = first + random.checked_rem(last.saturating_sub(self.reserved())).unwrap_or(0);
-        let mut all =
-            (start..=last).chain(first..start).chain(1..first).map(|number| self.address(number));
-        all.find(|address| !is_taken(*address))
+    #[deprecated(note = "choose=>find_free")]
+    pub fn choose(self, random: u64, is_allocated: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        let first = self.reserved_count() + 1;
+        let last = self.allocatable_count();
+        let start =
+            first + random.checked_rem(last.saturating_sub(self.reserved_count())).unwrap_or(0);
+        let mut candidates =
+            (start..=last).chain(first..start).chain(1..first).map(|offset| self.address(offset));
+        candidates.find(|address| !is_allocated(*address))
     }
 }
 
@@ -113,9 +121,9 @@ fn bits(address: IpAddr) -> u128 {
     }
 }
 
-/// Builds an address in the same family as `like`, truncating to 32 bits for IPv4.
-fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
-    match like {
+/// Builds an address in the same family as `family_of`, truncating to 32 bits for IPv4.
+fn with_bits(family_of: IpAddr, bits: u128) -> IpAddr {
+    match family_of {
         IpAddr::V4(_) => {
             Ipv4Addr::from_bits(u32::try_from(bits & u128::from(u32::MAX)).unwrap_or(u32::MAX))
                 .into()
@@ -128,7 +136,9 @@ fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceNetworks {
     /// The primary range, used by Services that specify no IP family.
+    #[deprecated(note = "first=>primary")]
     pub first: ServiceNetwork,
+    #[deprecated(note = "second=>secondary")]
     second: Option<ServiceNetwork>,
 }
 
@@ -138,42 +148,37 @@ impl ServiceNetworks {
     ///
     /// # Errors
     /// Returns kube-apiserver's message for an invalid `--service-cluster-ip-range`.
-    pub fn parse(text: &str, advertise: IpAddr) -> Result<Self, String> {
+    pub fn parse(text: &str, advertise: IpAddr) -> anyhow::Result<Self> {
         let flag = "service-cluster-ip-range";
         let mut entries = text.split(',').map(ServiceNetwork::parse);
         let first =
-            entries.next().flatten().ok_or_else(|| format!("{flag}[0] is not a valid cidr"))?;
+            entries.next().flatten().with_context(|| format!("{flag}[0] is not a valid cidr"))?;
         let second = entries
             .next()
-            .map(|entry| entry.ok_or_else(|| format!("{flag}[1] is not an ip net")))
+            .map(|entry| entry.with_context(|| format!("{flag}[1] is not an ip net")))
             .transpose()?;
-        if entries.next().is_some() {
-            return Err(format!("--{flag} must not contain more than two entries"));
-        }
-        if first.size() < SIZE_MIN {
-            return Err(format!(
-                "the service cluster IP range must be at least {SIZE_MIN} IP addresses"
-            ));
-        }
-        if second.is_some_and(|second| second.family() == first.family()) {
-            return Err(format!("--{flag}[0] and --{flag}[1] must be of different IP family"));
-        }
-        let all = Self { first, second };
-        if let Some(wide) = all
-            .iter()
-            .find(|network| !network.base.is_ipv4() && network.prefix_length < PREFIX_MIN_V6)
-        {
-            let length = wide.prefix_length;
-            return Err(format!(
+        ensure!(entries.next().is_none(), "--{flag} must not contain more than two entries");
+        ensure!(
+            first.size() >= SIZE_MIN,
+            "the service cluster IP range must be at least {SIZE_MIN} IP addresses"
+        );
+        ensure!(
+            second.is_none_or(|second| second.family() != first.family()),
+            "--{flag}[0] and --{flag}[1] must be of different IP family"
+        );
+        let networks = Self { first, second };
+        for network in networks.iter().filter(|network| network.base.is_ipv6()) {
+            let length = network.prefix_length;
+            ensure!(
+                length >= PREFIX_MIN_V6,
                 "shortest allowed prefix length for service CIDR is {PREFIX_MIN_V6}, got {length}"
-            ));
+            );
         }
-        if first.family() != family(advertise) {
-            return Err(format!(
-                "service IP family \"{first}\" must match public address family \"{advertise}\""
-            ));
-        }
-        Ok(all)
+        ensure!(
+            first.family() == family(advertise),
+            "service IP family \"{first}\" must match public address family \"{advertise}\""
+        );
+        Ok(networks)
     }
 
     /// Iterates over the ranges, primary first.
@@ -183,31 +188,39 @@ impl ServiceNetworks {
 
     /// The range for `IPv4` or `IPv6`, if configured.
     #[must_use]
+    #[deprecated(note = "of=>for_family")]
     pub fn of(&self, family: &str) -> Option<ServiceNetwork> {
         self.iter().find(|network| network.family() == family)
     }
 }
 
-/// Returns the ranges of the ready ServiceCIDRs and the ranges of the terminating ones.
-#[must_use]
-pub fn declared(cidrs: impl Iterator<Item = Value>) -> (Vec<ServiceNetwork>, Vec<ServiceNetwork>) {
-    let mut added = Vec::new();
-    let mut closed = Vec::new();
-    for cidr in cidrs {
-        let mut conditions = cidr["status"]["conditions"].as_array().into_iter().flatten();
-        let texts =
-            cidr["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let networks = texts.filter_map(ServiceNetwork::parse);
-        if meta::is_deleting(&cidr) {
-            closed.extend(networks);
-        } else if conditions
-            .all(|condition| condition["type"] != "Ready" || condition["status"] == "True")
-        {
-            // A ServiceCIDR without a Ready condition counts as ready.
-            added.extend(networks);
+/// The ranges of the cluster's ServiceCIDR objects, by their state.
+#[derive(Default)]
+pub struct CidrRanges {
+    pub ready: Vec<ServiceNetwork>,
+    pub terminating: Vec<ServiceNetwork>,
+}
+
+impl CidrRanges {
+    /// Collects the ranges of `cidrs`, skipping those that are not ready.
+    pub fn new(cidrs: impl Iterator<Item = Value>) -> Self {
+        let mut ranges = Self::default();
+        for cidr in cidrs {
+            let mut conditions = cidr["status"]["conditions"].as_array().into_iter().flatten();
+            let cidr_strings =
+                cidr["spec"]["cidrs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+            let networks = cidr_strings.filter_map(ServiceNetwork::parse);
+            if meta::is_deleting(&cidr) {
+                ranges.terminating.extend(networks);
+            } else if conditions
+                .all(|condition| condition["type"] != "Ready" || condition["status"] == "True")
+            {
+                // A ServiceCIDR without a Ready condition counts as ready.
+                ranges.ready.extend(networks);
+            }
         }
+        ranges
     }
-    (added, closed)
 }
 
 #[cfg(test)]
@@ -215,8 +228,9 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn parsed(text: &str, advertise: &str) -> Result<Vec<String>, String> {
-        let networks = ServiceNetworks::parse(text, advertise.parse().unwrap())?;
+    fn parse_ranges(text: &str, advertise: &str) -> Result<Vec<String>, String> {
+        let networks = ServiceNetworks::parse(text, advertise.parse().unwrap())
+            .map_err(|error| error.to_string())?;
         Ok(networks.iter().map(|network| network.to_string()).collect())
     }
 
@@ -250,17 +264,17 @@ mod tests {
             let expected = expected
                 .map(|list| list.split(' ').map(str::to_owned).collect())
                 .map_err(str::to_owned);
-            assert_eq!(parsed(text, "10.0.0.1"), expected, "{text}");
+            assert_eq!(parse_ranges(text, "10.0.0.1"), expected, "{text}");
         }
         assert_eq!(
-            parsed("fd00::/112,10.96.0.0/16", "fd01::1").unwrap(),
+            parse_ranges("fd00::/112,10.96.0.0/16", "fd01::1").unwrap(),
             ["fd00::/112", "10.96.0.0/16"]
         );
     }
 
     #[test]
     fn static_band_is_allocated_last() {
-        for (network, random, first, only) in [
+        for (network, random, first, last_free) in [
             // A sixteenth of the range is reserved, clamped to between 16 and 256 addresses.
             ("10.0.0.0/16", 0, "10.0.1.1", "10.0.0.1"),
             ("10.0.0.0/24", 0, "10.0.0.17", "10.0.0.254"),
@@ -269,13 +283,17 @@ mod tests {
             ("fd00::/112", 65_279, "fd00::101", "fd00::1"),
             ("fd00::/64", u64::MAX - 255, "fd00::102", "fd00::ffff:ffff:ffff:ffff"),
         ] {
-            let own = ServiceNetwork::parse(network).unwrap();
-            assert_eq!(own.choose(random, &|_| false), Some(first.parse().unwrap()), "{network}");
-            assert!(own.contains(only.parse().unwrap()), "{network}");
-            if own.host_bits() <= 16 {
-                let only = only.parse().unwrap();
-                assert_eq!(own.choose(random, &|address| address != only), Some(only), "{network}");
-                assert_eq!(own.choose(random, &|_| true), None, "{network}");
+            let range = ServiceNetwork::parse(network).unwrap();
+            assert_eq!(range.choose(random, &|_| false), Some(first.parse().unwrap()), "{network}");
+            assert!(range.contains(last_free.parse().unwrap()), "{network}");
+            if range.host_bits() <= 16 {
+                let last_free = last_free.parse().unwrap();
+                assert_eq!(
+                    range.choose(random, &|address| address != last_free),
+                    Some(last_free),
+                    "{network}"
+                );
+                assert_eq!(range.choose(random, &|_| true), None, "{network}");
             }
         }
     }
@@ -291,8 +309,8 @@ mod tests {
             ("fd00::/112", "fd00::ffff", true),
             ("fd00::/112", "fd00::1:0", false),
         ] {
-            let own = ServiceNetwork::parse(network).unwrap();
-            assert_eq!(own.contains(address.parse().unwrap()), expected, "{network} {address}");
+            let range = ServiceNetwork::parse(network).unwrap();
+            assert_eq!(range.contains(address.parse().unwrap()), expected, "{network} {address}");
         }
     }
 }

@@ -15,60 +15,72 @@ use super::{AllocationError, AllocationInputs};
 
 /// The node port range, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodePorts(u16, u16);
+#[deprecated(note = "NodePorts=>NodePortRange")]
+pub struct NodePorts {
+    first: u16,
+    last: u16,
+}
+
+/// Text that is not a port range.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as \
+     30000-32767"
+)]
+pub struct InvalidPortRange {
+    text: String,
+}
 
 impl Default for NodePorts {
     fn default() -> Self {
-        Self(30_000, 32_767)
+        Self { first: 30_000, last: 32_767 }
     }
 }
 
 impl fmt::Display for NodePorts {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{}-{}", self.0, self.1)
+        write!(formatter, "{}-{}", self.first, self.last)
     }
 }
 
 impl NodePorts {
     /// Parses `30000-32767` (first and last port) or `30000+2767` (first port and offset).
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let wrong = || {
-            format!(
-                "{text:?} is not a valid port range: expected FIRST-LAST or FIRST+OFFSET, such as \
-                 30000-32767"
-            )
+    pub fn parse(text: &str) -> Result<Self, InvalidPortRange> {
+        let invalid = || InvalidPortRange { text: text.to_owned() };
+        let parse_u16 = |text: &str| text.trim().parse::<u16>().map_err(|_| invalid());
+        let range = if let Some((first, all_allocated_except)) = text.split_once('-') {
+            Self { first: parse_u16(first)?, last: parse_u16(all_allocated_except)? }
+        } else {
+            let (first, offset) = text.split_once('+').ok_or_else(invalid)?;
+            let first = parse_u16(first)?;
+            Self { first, last: first.saturating_add(parse_u16(offset)?) }
         };
-        let parts = text.split_once('-').map(|(first, last)| (first, last, false));
-        let (first, other, is_count) = parts
-            .or_else(|| text.split_once('+').map(|(first, more)| (first, more, true)))
-            .ok_or_else(wrong)?;
-        let number = |text: &str| text.trim().parse::<u16>().map_err(|_| wrong());
-        let first = number(first)?;
-        let other = number(other)?;
-        let last = if is_count { first.saturating_add(other) } else { other };
-        if first == 0 || last < first { Err(wrong()) } else { Ok(Self(first, last)) }
+        if range.first == 0 || range.last < range.first { Err(invalid()) } else { Ok(range) }
     }
 
     #[must_use]
     pub fn contains(self, port: u16) -> bool {
-        (self.0..=self.1).contains(&port)
+        (self.first..=self.last).contains(&port)
     }
 
-    /// Returns the size of the range and of its lower band, which is reserved for static
-    /// allocation.
-    fn counts(self) -> (u64, u64) {
-        let count = u64::from(self.1 - self.0) + 1;
-        (count, if count <= 16 { 0 } else { (count / 32).clamp(16, 128) })
+    fn port_count(self) -> u64 {
+        u64::from(self.last - self.first) + 1
     }
 
-    fn refusal(self) -> String {
+    /// Number of ports in the lower band, which is reserved for static allocation.
+    fn reserved_count(self) -> u64 {
+        let count = self.port_count();
+        if count <= 16 { 0 } else { (count / 32).clamp(16, 128) }
+    }
+
+    fn out_of_range_message(self) -> String {
         format!("provided port is not in the valid range. The range of valid ports is {self}")
     }
 }
 
 /// Key prefix of node port allocations.
 pub const PREFIX: &str = "/registry/kontiki.io/allocations/nodeports/";
-const TAKEN: &str = "provided port is already allocated";
+const ALREADY_ALLOCATED: &str = "provided port is already allocated";
 
 /// The store key of a node port allocation.
 pub fn key(port: u16) -> String {
@@ -76,15 +88,15 @@ pub fn key(port: u16) -> String {
 }
 
 /// The inverse of [`key`].
-pub fn of_key(key: &str) -> Option<u16> {
+pub fn from_key(key: &str) -> Option<u16> {
     key.strip_prefix(PREFIX)?.parse().ok()
 }
 
-fn number(value: &Value) -> i64 {
+fn port_number(value: &Value) -> i64 {
     value.as_i64().unwrap_or(0)
 }
 
-fn entries(service: &Value) -> impl Iterator<Item = &Value> {
+fn port_entries(service: &Value) -> impl Iterator<Item = &Value> {
     service.at("/spec/ports").and_then(Value::as_array).into_iter().flatten()
 }
 
@@ -96,23 +108,26 @@ pub fn needs_health_check(service: &Value) -> bool {
 }
 
 /// The node ports in a Service's spec, skipping invalid port numbers.
-pub fn held(service: &Value) -> BTreeSet<u16> {
-    let health =
-        needs_health_check(service).then(|| number(&service["spec"]["healthCheckNodePort"]));
-    let all = entries(service).map(|port| number(&port["nodePort"])).chain(health);
-    all.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
+pub fn used_by(service: &Value) -> BTreeSet<u16> {
+    let health_check_port =
+        needs_health_check(service).then(|| port_number(&service["spec"]["healthCheckNodePort"]));
+    let ports =
+        port_entries(service).map(|port| port_number(&port["nodePort"])).chain(health_check_port);
+    ports.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
 }
 
 /// The error to return if `port` is already allocated; `None` if it was not explicitly requested.
-pub fn refusal(port: u16, requested: &Value) -> Option<AllocationError> {
+pub fn conflict_error(port: u16, requested: &Value) -> Option<AllocationError> {
     let port = i64::from(port);
-    if let Some(index) = entries(requested).position(|entry| number(&entry["nodePort"]) == port) {
-        return Some(invalid(index, port, TAKEN));
+    if let Some(index) =
+        port_entries(requested).position(|entry| port_number(&entry["nodePort"]) == port)
+    {
+        return Some(node_port_error(index, port, ALREADY_ALLOCATED));
     }
-    let is_health = number(&requested["spec"]["healthCheckNodePort"]) == port;
-    is_health.then(|| {
+    let is_health_check_port = port_number(&requested["spec"]["healthCheckNodePort"]) == port;
+    is_health_check_port.then(|| {
         AllocationError::Internal(format!(
-            "failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"
+            "failed to allocate requested HealthCheck NodePort {port}: {ALREADY_ALLOCATED}"
         ))
     })
 }
@@ -132,57 +147,70 @@ fn allocates_node_ports(service: &Value) -> bool {
 pub fn allocate(
     service: &mut Value,
     old: Option<&Value>,
-    choice: &AllocationInputs<'_>,
+    inputs: &AllocationInputs<'_>,
 ) -> Result<(), AllocationError> {
-    let reachable = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
-    let gives = allocates_node_ports(service);
-    let mut chosen =
-        PortAllocator { choice, own: held(service), before: old.map(held).unwrap_or_default() };
+    let uses_node_ports = matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer");
+    let auto_allocates = allocates_node_ports(service);
+    let mut allocator = PortAllocator {
+        inputs,
+        used: used_by(service),
+        old_ports: old.map(used_by).unwrap_or_default(),
+    };
     let mut entries = service.at_mut("/spec/ports").map(Value::take).unwrap_or_default();
     for index in 0..entries.as_array().map_or(0, Vec::len) {
-        let wanted = number(&entries[index]["nodePort"]);
-        if !reachable {
+        let requested_port = port_number(&entries[index]["nodePort"]);
+        if !uses_node_ports {
             entries[index]
                 .as_object_mut()
                 .into_iter()
                 .for_each(|port| drop(port.remove("nodePort")));
-        } else if wanted != 0 {
-            if !chosen.allows(wanted) {
-                return Err(invalid(index, wanted, &choice.node_ports.refusal()));
+        } else if requested_port != 0 {
+            if !allocator.allows(requested_port) {
+                return Err(node_port_error(
+                    index,
+                    requested_port,
+                    &inputs.node_ports.out_of_range_message(),
+                ));
             }
-        } else if gives {
-            let port = match shared(&entries, index).filter(|_| old.is_none()) {
+        } else if auto_allocates {
+            let port = match shared_node_port(&entries, index).filter(|_| old.is_none()) {
                 Some(port) => port,
-                None => i64::from(chosen.next("failed to allocate a nodePort: range is full")?),
+                None => i64::from(
+                    allocator.allocate_next("failed to allocate a nodePort: range is full")?,
+                ),
             };
             entries[index]["nodePort"] = json!(port);
         }
     }
-    if let Some(place) = service.at_mut("/spec/ports") {
-        *place = entries;
+    if let Some(ports) = service.at_mut("/spec/ports") {
+        *ports = entries;
     }
     if needs_health_check(service) {
-        let requested = number(&service["spec"]["healthCheckNodePort"]);
-        let failed = "failed to allocate a HealthCheck NodePort 0: range is full";
-        let port = if requested == 0 { i64::from(chosen.next(failed)?) } else { requested };
-        if chosen.allows(port) {
+        let requested = port_number(&service["spec"]["healthCheckNodePort"]);
+        let range_full_message = "failed to allocate a HealthCheck NodePort 0: range is full";
+        let port = if requested == 0 {
+            i64::from(allocator.allocate_next(range_full_message)?)
+        } else {
+            requested
+        };
+        if allocator.allows(port) {
             service["spec"]["healthCheckNodePort"] = json!(port);
         } else {
-            let why = choice.node_ports.refusal();
+            let message = inputs.node_ports.out_of_range_message();
             return Err(AllocationError::Internal(format!(
-                "failed to allocate requested HealthCheck NodePort {port}: {why}"
+                "failed to allocate requested HealthCheck NodePort {port}: {message}"
             )));
         }
-        if let Some(index) = clash(service)
-            && old.and_then(clash).is_none()
+        if let Some(index) = health_check_conflict(service)
+            && old.and_then(health_check_conflict).is_none()
         {
             // The health check and a Service port use the same node port. Report the error against
             // whichever field was added last.
             return Err(if old.is_some_and(needs_health_check) {
-                invalid(index, port, TAKEN)
+                node_port_error(index, port, ALREADY_ALLOCATED)
             } else {
                 AllocationError::Internal(format!(
-                    "failed to allocate requested HealthCheck NodePort {port}: {TAKEN}"
+                    "failed to allocate requested HealthCheck NodePort {port}: {ALREADY_ALLOCATED}"
                 ))
             });
         }
@@ -191,57 +219,67 @@ pub fn allocate(
 }
 
 /// Index of the port entry whose `nodePort` equals `healthCheckNodePort`.
-fn clash(service: &Value) -> Option<usize> {
-    let health = number(&service["spec"]["healthCheckNodePort"]);
-    entries(service).position(|entry| health > 0 && number(&entry["nodePort"]) == health)
+fn health_check_conflict(service: &Value) -> Option<usize> {
+    let health_check_port = port_number(&service["spec"]["healthCheckNodePort"]);
+    port_entries(service).position(|entry| {
+        health_check_port > 0 && port_number(&entry["nodePort"]) == health_check_port
+    })
 }
 
 /// The node port of another entry with the same `port`, so that TCP and UDP share one number.
-fn shared(entries: &Value, index: usize) -> Option<i64> {
+fn shared_node_port(entries: &Value, index: usize) -> Option<i64> {
     let list = entries.as_array()?;
-    let same = |entry: &&Value| entry["port"] == list[index]["port"];
-    list.iter().filter(same).map(|entry| number(&entry["nodePort"])).find(|port| *port > 0)
+    let has_same_port = |entry: &&Value| entry["port"] == list[index]["port"];
+    list.iter()
+        .filter(has_same_port)
+        .map(|entry| port_number(&entry["nodePort"]))
+        .find(|port| *port > 0)
 }
 
-fn invalid(index: usize, port: i64, why: &str) -> AllocationError {
+fn node_port_error(index: usize, port: i64, message: &str) -> AllocationError {
     AllocationError::Field(FieldError::invalid(
         format!("spec.ports[{index}].nodePort"),
         &json!(port),
-        why,
+        message,
     ))
 }
 
 /// Node port allocation state for one Service.
 struct PortAllocator<'a> {
-    choice: &'a AllocationInputs<'a>,
-    own: BTreeSet<u16>,
+    inputs: &'a AllocationInputs<'a>,
+    /// Ports that the Service requests or has been assigned so far.
+    used: BTreeSet<u16>,
     /// Ports already allocated to the old version of the Service.
-    before: BTreeSet<u16>,
+    old_ports: BTreeSet<u16>,
 }
 
 impl PortAllocator<'_> {
     /// Whether `port` may be requested. A Service keeps its existing ports even if the range has
     /// changed.
     fn allows(&self, port: i64) -> bool {
-        u16::try_from(port)
-            .is_ok_and(|port| self.choice.node_ports.contains(port) || self.before.contains(&port))
+        u16::try_from(port).is_ok_and(|port| {
+            self.inputs.node_ports.contains(port) || self.old_ports.contains(&port)
+        })
     }
 
-    fn next(&mut self, full: &str) -> Result<u16, AllocationError> {
-        let first = self.choice.node_ports.0;
-        let (count, reserved) = self.choice.node_ports.counts();
-        let upper = count - reserved;
-        let at = |offset: u64| u16::try_from(u64::from(first) + offset).unwrap_or(first);
-        let others =
-            (0..upper).map(|step| at(reserved + (self.choice.random / 7 % upper + step) % upper));
-        let mut all = others.chain((0..reserved).map(at));
-        let free = |port: &u16| {
-            !self.own.contains(port)
-                && !self.before.contains(port)
-                && !(self.choice.taken)(&key(*port))
+    fn allocate_next(&mut self, range_full_message: &str) -> Result<u16, AllocationError> {
+        let first = self.inputs.node_ports.first;
+        let reserved = self.inputs.node_ports.reserved_count();
+        let dynamic_count = self.inputs.node_ports.port_count() - reserved;
+        let port_at = |offset: u64| u16::try_from(u64::from(first) + offset).unwrap_or(first);
+        let dynamic_ports = (0..dynamic_count).map(|step| {
+            port_at(reserved + (self.inputs.random / 7 % dynamic_count + step) % dynamic_count)
+        });
+        let mut candidates = dynamic_ports.chain((0..reserved).map(port_at));
+        let is_free = |port: &u16| {
+            !self.used.contains(port)
+                && !self.old_ports.contains(port)
+                && !(self.inputs.is_allocated)(&key(*port))
         };
-        let port = all.find(free).ok_or_else(|| AllocationError::Internal(full.to_owned()))?;
-        self.own.insert(port);
+        let port = candidates
+            .find(is_free)
+            .ok_or_else(|| AllocationError::Internal(range_full_message.to_owned()))?;
+        self.used.insert(port);
         Ok(port)
     }
 }
@@ -256,26 +294,29 @@ mod tests {
 
     static UIDS: [String; 2] = [String::new(), String::new()];
 
-    fn choice(taken: &dyn Fn(&str) -> bool) -> AllocationInputs<'_> {
+    fn inputs(is_allocated: &dyn Fn(&str) -> bool) -> AllocationInputs<'_> {
         let networks = ServiceNetworks::parse("10.96.0.0/16", [10, 0, 0, 1].into()).unwrap();
         AllocationInputs {
             networks,
             node_ports: NodePorts::default(),
-            added: &[],
-            closed: &[],
+            ready_ranges: &[],
+            terminating_ranges: &[],
             random: 0,
-            taken,
+            is_allocated,
             uids: &UIDS,
             now: Timestamp::UNIX_EPOCH,
         }
     }
 
-    fn given(mut service: Value, old: Option<&Value>) -> Result<Vec<i64>, AllocationError> {
+    fn allocated_ports(
+        mut service: Value,
+        old: Option<&Value>,
+    ) -> Result<Vec<i64>, AllocationError> {
         service["spec"]["clusterIP"] = json!("None");
-        allocate(&mut service, old, &choice(&|_| false))?;
-        Ok(entries(&service)
-            .map(|port| number(&port["nodePort"]))
-            .chain([number(&service["spec"]["healthCheckNodePort"])])
+        allocate(&mut service, old, &inputs(&|_| false))?;
+        Ok(port_entries(&service)
+            .map(|port| port_number(&port["nodePort"]))
+            .chain([port_number(&service["spec"]["healthCheckNodePort"])])
             .collect())
     }
 
@@ -330,7 +371,7 @@ mod tests {
             ),
             (json!({"type": "ClusterIP", "ports": [{"port": 1, "nodePort": 30_001}]}), vec![0, 0]),
         ] {
-            assert_eq!(given(json!({ "spec": spec }), None).unwrap(), expected, "{spec}");
+            assert_eq!(allocated_ports(json!({ "spec": spec }), None).unwrap(), expected, "{spec}");
         }
     }
 
@@ -339,29 +380,32 @@ mod tests {
         let service = json!({
             "spec": {"type": "NodePort", "ports": [{"port": 1}, {"port": 2, "nodePort": 80}]},
         });
-        let Err(AllocationError::Field(error)) = given(service, None) else {
-            panic!("it was given")
+        let Err(AllocationError::Field(error)) = allocated_ports(service, None) else {
+            panic!("expected a field error")
         };
-        let words =
+        let expected =
             "provided port is not in the valid range. The range of valid ports is 30000-32767";
         assert_eq!(
             (error.field.as_str(), error.detail.as_str()),
-            ("spec.ports[1].nodePort", words)
+            ("spec.ports[1].nodePort", expected)
         );
     }
 
     #[test]
     fn range_parses_in_dash_and_offset_form() {
         assert_eq!(NodePorts::parse("30000-32767"), Ok(NodePorts::default()));
-        assert_eq!(NodePorts::parse("80+1"), Ok(NodePorts(80, 81)));
-        for wrong in ["", "80", "81-80", "0-80", "a-b", "80-70000"] {
-            assert!(NodePorts::parse(wrong).is_err(), "{wrong}");
+        assert_eq!(NodePorts::parse("80+1"), Ok(NodePorts { first: 80, last: 81 }));
+        for text in ["", "80", "81-80", "0-80", "a-b", "80-70000"] {
+            assert!(NodePorts::parse(text).is_err(), "{text}");
         }
-        let few = AllocationInputs { node_ports: NodePorts(80, 81), ..choice(&|_| false) };
+        let two_ports = AllocationInputs {
+            node_ports: NodePorts { first: 80, last: 81 },
+            ..inputs(&|_| false)
+        };
         let mut service = json!({
             "spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}, {"port": 2}]},
         });
-        allocate(&mut service, None, &few).unwrap();
+        allocate(&mut service, None, &two_ports).unwrap();
         assert_eq!(
             [&service["spec"]["ports"][0]["nodePort"], &service["spec"]["ports"][1]["nodePort"]],
             [80, 81]
@@ -377,39 +421,39 @@ mod tests {
                 "ports": [{"port": 1}, {"port": 2, "nodePort": 30_007}],
             },
         });
-        let guard = allocate(&mut service, None, &choice(&|_| false)).unwrap();
-        let refusals: Vec<_> = guard
+        let claims = allocate(&mut service, None, &inputs(&|_| false)).unwrap();
+        let conflict_errors: Vec<_> = claims
             .acquire
             .iter()
             .map(|claim| (claim.key.as_str(), claim.conflict_error.is_some()))
             .collect();
-        assert_eq!(refusals, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
+        assert_eq!(conflict_errors, [(key(30_007).as_str(), true), (key(30_086).as_str(), false)]);
     }
 
     #[test]
     fn the_last_free_port_is_found() {
-        let last = |port: u16| move |taken: &str| taken != key(port);
+        let all_allocated_except = |port: u16| move |candidate: &str| candidate != key(port);
         for port in [30_003, 32_767] {
             let mut service =
                 json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
-            allocate(&mut service, None, &choice(&last(port))).unwrap();
+            allocate(&mut service, None, &inputs(&all_allocated_except(port))).unwrap();
             assert_eq!(service["spec"]["ports"][0]["nodePort"], port);
         }
         let mut service =
             json!({"spec": {"type": "NodePort", "clusterIP": "None", "ports": [{"port": 1}]}});
-        let full = Err(AllocationError::Internal(
+        let range_full_error = Err(AllocationError::Internal(
             "failed to allocate a nodePort: range is full".to_owned(),
         ));
-        assert_eq!(allocate(&mut service, None, &choice(&|_| true)), full);
+        assert_eq!(allocate(&mut service, None, &inputs(&|_| true)), range_full_error);
     }
 
-    fn balancer(port: u16, health: u16) -> Value {
+    fn load_balancer(port: u16, health_check_port: u16) -> Value {
         let ports = json!([{"port": 1, "nodePort": port}]);
         json!({
             "spec": {
                 "type": "LoadBalancer",
                 "externalTrafficPolicy": "Local",
-                "healthCheckNodePort": health,
+                "healthCheckNodePort": health_check_port,
                 "ports": ports,
             },
         })
@@ -417,31 +461,34 @@ mod tests {
 
     #[test]
     fn service_keeps_its_ports_after_range_change() {
-        let old = balancer(80, 81);
-        assert_eq!(given(old.clone(), Some(&old)), Ok(vec![80, 81]));
+        let old = load_balancer(80, 81);
+        assert_eq!(allocated_ports(old.clone(), Some(&old)), Ok(vec![80, 81]));
         assert!(
-            given(balancer(82, 81), Some(&old)).is_err(),
+            allocated_ports(load_balancer(82, 81), Some(&old)).is_err(),
             "a new port outside the range is rejected"
         );
     }
 
     #[test]
     fn health_check_port_must_differ_from_service_node_ports() {
-        let both = balancer(30_001, 30_001);
-        let words = "failed to allocate requested HealthCheck NodePort 30001: provided port is \
+        let conflicting = load_balancer(30_001, 30_001);
+        let expected = "failed to allocate requested HealthCheck NodePort 30001: provided port is \
                      already allocated";
-        assert_eq!(given(both.clone(), None), Err(AllocationError::Internal(words.to_owned())));
+        assert_eq!(
+            allocated_ports(conflicting.clone(), None),
+            Err(AllocationError::Internal(expected.to_owned()))
+        );
         let Err(AllocationError::Field(error)) =
-            given(both.clone(), Some(&balancer(30_002, 30_001)))
+            allocated_ports(conflicting.clone(), Some(&load_balancer(30_002, 30_001)))
         else {
-            panic!("it was given")
+            panic!("expected a field error")
         };
         assert_eq!(
             (error.field.as_str(), error.detail.as_str()),
-            ("spec.ports[0].nodePort", TAKEN)
+            ("spec.ports[0].nodePort", ALREADY_ALLOCATED)
         );
         assert!(
-            given(both.clone(), Some(&both)).is_ok(),
+            allocated_ports(conflicting.clone(), Some(&conflicting)).is_ok(),
             "a stored Service that already has the conflict can be updated"
         );
     }
@@ -453,9 +500,9 @@ mod tests {
             "allocateLoadBalancerNodePorts": false,
             "ports": [{"port": 1, "nodePort": -1}],
         });
-        let refused = given(json!({"spec": spec}), None);
+        let result = allocated_ports(json!({"spec": spec}), None);
         assert!(matches!(
-            refused,
+            result,
             Err(
                 AllocationError::Field(error)
             ) if error.to_string().contains("not in the valid range"),

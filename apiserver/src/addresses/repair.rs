@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, bail};
 use bytes::Bytes;
 use http::{Method, Request};
 use jiff::Timestamp;
@@ -37,9 +38,9 @@ use crate::{
 };
 
 /// Interval between repair passes.
-const PERIOD: Duration = Duration::from_secs(180);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(180);
 /// Delay before the first pass.
-const FIRST: Duration = Duration::from_secs(10);
+const INITIAL_DELAY: Duration = Duration::from_secs(10);
 const CONTROLLER: &str = "portallocator-repair-controller";
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -79,126 +80,143 @@ enum Problem {
 }
 
 impl Problem {
-    /// Returns the metric label and the Event's reason and note.
-    fn describe(self, port: u16, range: NodePorts) -> (&'static str, &'static str, String) {
+    fn metric_label(self) -> &'static str {
         match self {
-            Self::NotAllocated => {
-                ("repair", "PortNotAllocated", format!("Port {port} is not allocated; repairing"))
+            Self::NotAllocated => "repair",
+            Self::Duplicate => "duplicate",
+            Self::OutOfRange => "outOfRange",
+        }
+    }
+
+    fn event_reason(self) -> &'static str {
+        match self {
+            Self::NotAllocated => "PortNotAllocated",
+            Self::Duplicate => "PortAlreadyAllocated",
+            Self::OutOfRange => "PortOutOfRange",
+        }
+    }
+
+    fn event_note(self, port: u16, range: NodePorts) -> String {
+        match self {
+            Self::NotAllocated => format!("Port {port} is not allocated; repairing"),
+            Self::Duplicate => {
+                format!("Port {port} was assigned to multiple services; please recreate service")
             }
-            Self::Duplicate => (
-                "duplicate",
-                "PortAlreadyAllocated",
-                format!("Port {port} was assigned to multiple services; please recreate service"),
-            ),
             Self::OutOfRange => {
-                let note = format!(
-                    "Port {port} is not within the port range {range}; please recreate service"
-                );
-                ("outOfRange", "PortOutOfRange", note)
+                format!("Port {port} is not within the port range {range}; please recreate service")
             }
         }
     }
 }
 
-/// The result of [`compare`]: inconsistent ports, each with the index of its Service, and allocated
-/// ports that no Service uses.
+/// A problem with one node port of a Service.
+#[derive(Debug, PartialEq, Eq)]
+struct PortProblem {
+    service_index: usize,
+    port: u16,
+    problem: Problem,
+}
+
+/// The result of [`compare`].
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Findings {
-    problems: Vec<(usize, u16, Problem)>,
+    problems: Vec<PortProblem>,
+    /// Allocated ports that no Service uses.
     leaked: Vec<u16>,
 }
 
 /// Compares Services, sorted oldest first, with the allocated ports. Pure.
-fn compare(services: &[Value], taken: &BTreeSet<u16>, range: NodePorts) -> Findings {
-    let mut seen = BTreeSet::new();
+fn compare(services: &[Value], allocated: &BTreeSet<u16>, range: NodePorts) -> Findings {
+    let mut used_ports = BTreeSet::new();
     let mut findings = Findings::default();
-    for (index, service) in services.iter().enumerate() {
-        for port in ports::held(service) {
+    for (service_index, service) in services.iter().enumerate() {
+        for port in ports::used_by(service) {
             let problem = if !range.contains(port) {
                 Problem::OutOfRange
-            } else if !seen.insert(port) {
+            } else if !used_ports.insert(port) {
                 Problem::Duplicate
-            } else if !taken.contains(&port) {
+            } else if !allocated.contains(&port) {
                 Problem::NotAllocated
             } else {
                 continue;
             };
-            findings.problems.push((index, port, problem));
+            findings.problems.push(PortProblem { service_index, port, problem });
         }
     }
-    findings.leaked = taken.difference(&seen).copied().collect();
+    findings.leaked = allocated.difference(&used_ports).copied().collect();
     findings
 }
 
 /// Runs repair passes periodically until cancelled.
 pub async fn run(handle: Handle, metrics: Metrics, cancel: CancellationToken) {
-    let mut wait = FIRST;
+    let mut delay = INITIAL_DELAY;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = tokio::time::sleep(wait) => wait = PERIOD,
+            () = tokio::time::sleep(delay) => delay = REPAIR_INTERVAL,
         }
         let leadership = *handle.server().options.kv.leadership().borrow();
         if leadership.leader_id != Some(leadership.member_id) {
             continue;
         }
-        if let Err(message) = once(&handle, &metrics, Timestamp::now()).await {
+        if let Err(error) = repair(&handle, &metrics, Timestamp::now()).await {
             metrics.failures.inc();
-            tracing::warn!(error = message, "node port repair failed");
+            tracing::warn!(error = format!("{error:#}"), "node port repair failed");
         }
     }
 }
 
 /// Runs one repair pass.
-async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), String> {
+async fn repair(handle: &Handle, metrics: &Metrics, now: Timestamp) -> anyhow::Result<()> {
     let storage = &handle.server().storage;
     let request = pb::RangeRequest {
         key: Bytes::from_static(ports::PREFIX.as_bytes()),
         range_end: keys::range_end(ports::PREFIX),
         ..pb::RangeRequest::default()
     };
-    let found = storage.kv.range(request).await.map_err(|error| error.to_string())?;
-    let revision = found.header.as_ref().map_or(0, |header| header.revision);
-    let port = |pair: &kontiki_proto::mvccpb::KeyValue| {
-        ports::of_key(std::str::from_utf8(&pair.key).ok()?)
+    let response = storage.kv.range(request).await?;
+    let revision = response.header.as_ref().map_or(0, |header| header.revision);
+    let port = |key_value: &kontiki_proto::mvccpb::KeyValue| {
+        ports::from_key(std::str::from_utf8(&key_value.key).ok()?)
     };
-    let taken: BTreeMap<u16, i64> =
-        found.kvs.iter().filter_map(|pair| Some((port(pair)?, pair.mod_revision))).collect();
-    let resource = registry::of(&SERVICES).ok_or("Services are not served")?;
+    let allocated: BTreeMap<u16, i64> = response
+        .kvs
+        .iter()
+        .filter_map(|key_value| Some((port(key_value)?, key_value.mod_revision)))
+        .collect();
+    let resource = registry::of(&SERVICES).context("Services are not served")?;
     let options = ListOptions { version: VersionMatch::Exact(revision), ..ListOptions::default() };
-    let page = storage.list(resource, &options).await.map_err(|status| status.message)?;
+    let page = storage.list(resource, &options).await?;
     let mut services: Vec<Value> =
         page.objects.iter().map(|object| object.encoded.value()).collect();
-    let age = |service: &Value| {
+    let creation_order = |service: &Value| {
         (meta::text(service, "creationTimestamp").to_owned(), meta::uid(service).to_owned())
     };
-    services.sort_by_key(age);
+    services.sort_by_key(creation_order);
     let range = handle.server().options.settings.node_ports;
-    let findings = compare(&services, &taken.keys().copied().collect(), range);
-    for (index, port, problem) in findings.problems {
-        let (label, reason, note) = problem.describe(port, range);
-        metrics.ports.get_or_create(&Labels { r#type: label }).inc();
-        let service = &services[index];
+    let findings = compare(&services, &allocated.keys().copied().collect(), range);
+    for PortProblem { service_index, port, problem } in findings.problems {
+        let reason = problem.event_reason();
+        let note = problem.event_note(port, range);
+        metrics.ports.get_or_create(&Labels { r#type: problem.metric_label() }).inc();
+        let service = &services[service_index];
         let namespace = meta::namespace(service);
         let name = meta::name(service);
         tracing::warn!(namespace, name, port, reason, "found an inconsistent node port allocation");
         if problem == Problem::NotAllocated {
             let version = meta::resource_version(service).parse().unwrap_or(0);
-            let owner = keys::object(resource, namespace, name);
-            let holds =
-                [Condition::ModifiedAt(owner, version), Condition::Absent(ports::key(port))];
+            let service_key = keys::object(resource, namespace, name);
+            let conditions =
+                [Condition::ModifiedAt(service_key, version), Condition::Absent(ports::key(port))];
             let value = Bytes::from(format!("{namespace}/{name}"));
-            storage
-                .put_if(&holds, &ports::key(port), value)
-                .await
-                .map_err(|status| status.message)?;
+            storage.put_if(&conditions, &ports::key(port), value).await?;
         }
         // A terminating namespace rejects Events; that must not block the repair of other ports.
-        if let Err(message) = record_event(handle, service, (reason, &note), now).await {
+        if let Err(error) = record_event(handle, service, reason, &note, now).await {
             tracing::debug!(
                 namespace,
                 name,
-                error = message,
+                error = format!("{error:#}"),
                 "cannot record an Event for a node port problem"
             );
         }
@@ -206,9 +224,9 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
     for port in findings.leaked {
         metrics.ports.get_or_create(&Labels { r#type: "leak" }).inc();
         tracing::warn!(port, "releasing a leaked node port that no Service uses");
-        let revision = taken.get(&port).copied().unwrap_or(0);
-        let holds = [Condition::ModifiedAt(ports::key(port), revision)];
-        storage.delete_if(&holds, &ports::key(port)).await.map_err(|status| status.message)?;
+        let revision = allocated.get(&port).copied().unwrap_or(0);
+        let conditions = [Condition::ModifiedAt(ports::key(port), revision)];
+        storage.delete_if(&conditions, &ports::key(port)).await?;
     }
     Ok(())
 }
@@ -218,9 +236,10 @@ async fn once(handle: &Handle, metrics: &Metrics, now: Timestamp) -> Result<(), 
 async fn record_event(
     handle: &Handle,
     service: &Value,
-    (reason, note): (&str, &str),
+    reason: &str,
+    note: &str,
     now: Timestamp,
-) -> Result<(), String> {
+) -> anyhow::Result<()> {
     let namespace = meta::namespace(service);
     let name = meta::name(service);
     let digest = hex::encode(Sha256::digest(format!("{} {reason} {note}", meta::uid(service))));
@@ -243,11 +262,10 @@ async fn record_event(
     let request = Request::builder().method(Method::POST).uri(EVENTS_V1.path(namespace, ""));
     let request =
         request.header("content-type", "application/json").body(Bytes::from(event.to_string()));
-    let answer =
-        handle.call(UserInfo::apiserver(), request.map_err(|error| error.to_string())?).await;
-    match answer.status().as_u16() {
+    let response = handle.call(UserInfo::apiserver(), request?).await;
+    match response.status().as_u16() {
         201 | 409 => Ok(()),
-        code => Err(format!("creating the Event failed with status {code}")),
+        code => bail!("creating the Event failed with status {code}"),
     }
 }
 
@@ -270,9 +288,9 @@ mod tests {
             [service("a", 30_001), service("b", 30_001), service("c", 30_002), service("d", 80)];
         let findings = compare(&services, &BTreeSet::from([30_001, 30_009]), NodePorts::default());
         let problems = vec![
-            (1, 30_001, Problem::Duplicate),
-            (2, 30_002, Problem::NotAllocated),
-            (3, 80, Problem::OutOfRange),
+            PortProblem { service_index: 1, port: 30_001, problem: Problem::Duplicate },
+            PortProblem { service_index: 2, port: 30_002, problem: Problem::NotAllocated },
+            PortProblem { service_index: 3, port: 80, problem: Problem::OutOfRange },
         ];
         assert_eq!(findings, Findings { problems, leaked: vec![30_009] });
         assert_eq!(
@@ -306,8 +324,9 @@ mod tests {
         }
         // Simulate a restored store: one port is unallocated, one is leaked, and one is used by two
         // Services.
-        let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
-        handle.server().options.kv.delete_range(gone).await.unwrap();
+        let delete =
+            pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
+        handle.server().options.kv.delete_range(delete).await.unwrap();
         put(&handle, ports::key(30_500), "default/gone".to_owned()).await;
         let mut other =
             testing::send(&handle, Method::GET, "/api/v1/namespaces/default/services/b", &[], "")
@@ -322,7 +341,7 @@ mod tests {
         let mut registry = Registry::default();
         metrics.register(&mut registry);
         for _ in 0..2 {
-            once(&handle, &metrics, Timestamp::now()).await.unwrap();
+            repair(&handle, &metrics, Timestamp::now()).await.unwrap();
         }
         assert!(
             exists(&handle, 30_001).await
@@ -383,10 +402,11 @@ mod tests {
             testing::send(&handle, Method::DELETE, "/api/v1/namespaces/going", &[], "").await.code,
             200
         );
-        let gone = pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
-        handle.server().options.kv.delete_range(gone).await.unwrap();
+        let delete =
+            pb::DeleteRangeRequest { key: ports::key(30_001).into(), ..Default::default() };
+        handle.server().options.kv.delete_range(delete).await.unwrap();
         put(&handle, ports::key(30_500), "default/gone".to_owned()).await;
-        once(&handle, &Metrics::default(), Timestamp::now()).await.unwrap();
+        repair(&handle, &Metrics::default(), Timestamp::now()).await.unwrap();
         assert!(exists(&handle, 30_001).await && !exists(&handle, 30_500).await);
     }
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Node labels that are copied to pods.
-const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const TOPOLOGY_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 
 /// Copies a node's topology labels to a Binding, or to a pod that is created with `spec.nodeName`.
 /// <https://kubernetes.io/docs/reference/access-authn-authz/admission-controllers/#podtopologylabels>
@@ -40,26 +40,26 @@ impl Plugin for PodTopologyLabels {
         _: &Value,
     ) -> Result<(), Status> {
         // The object is either a Binding or a Pod.
-        let named = ["/target/name", "/spec/nodeName"]
+        let node_name = ["/target/name", "/spec/nodeName"]
             .map(|path| text(object, path))
             .into_iter()
             .find(|name| !name.is_empty());
         // This runs for every pod, so it avoids decoding the Node. A node that is not cached yet
         // contributes no labels.
-        let known = named
+        let cached_node = node_name
             .zip(registry::of(&NODES))
             .and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
-        if let Some(node) = known {
-            label(object, |key| node.header.labels.get(key));
+        if let Some(node) = cached_node {
+            copy_topology_labels(object, |key| node.header.labels.get(key));
         }
         Ok(())
     }
 }
 
-fn label<'n>(object: &mut Value, node: impl Fn(&str) -> Option<&'n str>) {
-    for key in TOPOLOGY {
-        if let Some(place) = node(key) {
-            object["metadata"]["labels"][key] = place.into();
+fn copy_topology_labels<'n>(object: &mut Value, node_label: impl Fn(&str) -> Option<&'n str>) {
+    for key in TOPOLOGY_LABELS {
+        if let Some(value) = node_label(key) {
+            object["metadata"]["labels"][key] = value.into();
         }
     }
 }
@@ -85,14 +85,14 @@ impl Plugin for NodeDeclaredFeatureValidator {
         pod: &Value,
         old: &Value,
     ) -> Result<(), Status> {
-        let needed = features::needed_for_change(&old["spec"], &pod["spec"]);
+        let required = features::needed_for_change(&old["spec"], &pod["spec"]);
         let name = text(pod, "/spec/nodeName");
-        if needed.is_empty() || name.is_empty() {
+        if required.is_empty() || name.is_empty() {
             return Ok(());
         }
         let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
-        let missing = missing(&needed, &node);
+        let missing = missing_features(&required, &node);
         if missing.is_empty() {
             return Ok(());
         }
@@ -103,10 +103,11 @@ impl Plugin for NodeDeclaredFeatureValidator {
     }
 }
 
-fn missing(needed: &[&'static str], node: &Value) -> Vec<&'static str> {
+fn missing_features(required: &[&'static str], node: &Value) -> Vec<&'static str> {
     let declared = node.at("/status/declaredFeatures").and_then(Value::as_array);
-    let has = |name: &&&str| declared.into_iter().flatten().any(|declared| declared == **name);
-    needed.iter().filter(|name| !has(name)).copied().collect()
+    let is_declared =
+        |name: &&&str| declared.into_iter().flatten().any(|declared| declared == **name);
+    required.iter().filter(|name| !is_declared(name)).copied().collect()
 }
 
 /// Rejects a resize that exceeds the node's allocatable resources or targets a non-Linux node.
@@ -135,43 +136,47 @@ impl Plugin for PodResizeValidator {
         }
         let node = lookup::find(&context.storage, &NODES, "", name).await?;
         let node = node.ok_or_else(|| request.forbidden(format!("node {name:?} not found")))?;
-        let unsupported = unsupported(name, &node).map(|why| ("UnsupportedPlatform", why));
-        let refused = unsupported
-            .or_else(|| exceeds_allocatable(pod, &node).map(|why| ("NodeCapacity", why)));
-        let Some((reason, why)) = refused else { return Ok(()) };
-        let mut refusal = request.forbidden(why);
-        if let Some(details) = refusal.details.as_mut() {
+        let unsupported =
+            unsupported_os_error(name, &node).map(|message| ("UnsupportedPlatform", message));
+        let failure = unsupported
+            .or_else(|| allocatable_error(pod, &node).map(|message| ("NodeCapacity", message)));
+        let Some((reason, message)) = failure else { return Ok(()) };
+        let mut status = request.forbidden(message);
+        if let Some(details) = status.details.as_mut() {
             details.causes.push(StatusCause { reason: reason.into(), ..StatusCause::default() });
         }
-        Err(refusal)
+        Err(status)
     }
 }
 
 /// Returns an error message if the node's OS does not support resize. A node without an OS label is
 /// accepted.
-fn unsupported(name: &str, node: &Value) -> Option<String> {
-    let system = node["metadata"]["labels"].get("kubernetes.io/os")?.as_str()?;
-    (system != "linux").then(|| {
-        format!("pod resize is only supported on linux nodes, node {name:?} is {system:?}")
-    })
+fn unsupported_os_error(name: &str, node: &Value) -> Option<String> {
+    let os = node["metadata"]["labels"].get("kubernetes.io/os")?.as_str()?;
+    (os != "linux")
+        .then(|| format!("pod resize is only supported on linux nodes, node {name:?} is {os:?}"))
 }
 
 /// Returns an error message if the pod's requests exceed the node's allocatable CPU or memory.
-fn exceeds_allocatable(pod: &Value, node: &Value) -> Option<String> {
+fn allocatable_error(pod: &Value, node: &Value) -> Option<String> {
     let requests = pod_requests(&pod["spec"]);
-    let short = ["cpu", "memory"].into_iter().filter_map(|name| {
+    let shortages = ["cpu", "memory"].into_iter().filter_map(|name| {
         let requested = requests.get(name).copied().unwrap_or_default();
         let allocatable = text(node, &format!("/status/allocatable/{name}"))
             .parse::<Quantity>()
             .unwrap_or_default();
-        let count = if name == "cpu" { Quantity::milli } else { Quantity::whole };
+        let to_integer = if name == "cpu" { Quantity::milli } else { Quantity::whole };
         (requested > allocatable).then(|| {
-            format!("{name}, requested: {}, allocatable: {}", count(requested), count(allocatable))
+            format!(
+                "{name}, requested: {}, allocatable: {}",
+                to_integer(requested),
+                to_integer(allocatable)
+            )
         })
     });
-    let short: Vec<String> = short.collect();
-    (!short.is_empty())
-        .then(|| format!("node didn't have enough allocatable resources: {}", short.join("; ")))
+    let shortages: Vec<String> = shortages.collect();
+    (!shortages.is_empty())
+        .then(|| format!("node didn't have enough allocatable resources: {}", shortages.join("; ")))
 }
 
 #[cfg(test)]
@@ -183,7 +188,7 @@ mod tests {
     #[test]
     fn node_topology_labels_are_copied_to_binding() {
         let mut binding = json!({"metadata": {"name": "a"}, "target": {"name": "n"}});
-        label(&mut binding, |key| (key == TOPOLOGY[1]).then_some("z"));
+        copy_topology_labels(&mut binding, |key| (key == TOPOLOGY_LABELS[1]).then_some("z"));
         assert_eq!(binding["metadata"]["labels"], json!({"topology.kubernetes.io/zone": "z"}));
     }
 
@@ -191,22 +196,25 @@ mod tests {
     fn undeclared_node_features_are_reported_missing() {
         let node = json!({"status": {"declaredFeatures": [features::RESIZE_WHOLE]}});
         assert_eq!(
-            missing(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node),
+            missing_features(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node),
             [features::RESIZE_INIT]
         );
-        assert_eq!(missing(&[features::RESIZE_WHOLE], &json!({})), [features::RESIZE_WHOLE]);
+        assert_eq!(
+            missing_features(&[features::RESIZE_WHOLE], &json!({})),
+            [features::RESIZE_WHOLE]
+        );
     }
 
     #[test]
     fn resize_is_rejected_on_non_linux_nodes() {
         let node = |labels: Value| json!({"metadata": {"labels": labels}});
-        let why = unsupported("n", &node(json!({"kubernetes.io/os": "windows"})));
+        let message = unsupported_os_error("n", &node(json!({"kubernetes.io/os": "windows"})));
         assert_eq!(
-            why.as_deref(),
+            message.as_deref(),
             Some("pod resize is only supported on linux nodes, node \"n\" is \"windows\"")
         );
-        assert_eq!(unsupported("n", &node(json!({"kubernetes.io/os": "linux"}))), None);
-        assert_eq!(unsupported("n", &node(Value::Null)), None);
+        assert_eq!(unsupported_os_error("n", &node(json!({"kubernetes.io/os": "linux"}))), None);
+        assert_eq!(unsupported_os_error("n", &node(Value::Null)), None);
     }
 
     #[test]
@@ -219,9 +227,9 @@ mod tests {
                 },
             })
         };
-        assert_eq!(exceeds_allocatable(&pod("2"), &node), None);
-        let wanted = "node didn't have enough allocatable resources: cpu, requested: 2500, \
+        assert_eq!(allocatable_error(&pod("2"), &node), None);
+        let expected = "node didn't have enough allocatable resources: cpu, requested: 2500, \
                       allocatable: 2000";
-        assert_eq!(exceeds_allocatable(&pod("2500m"), &node).as_deref(), Some(wanted));
+        assert_eq!(allocatable_error(&pod("2500m"), &node).as_deref(), Some(expected));
     }
 }

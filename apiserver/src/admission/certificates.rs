@@ -108,19 +108,24 @@ impl Plugin for CertificateContents {
 fn validation_error(new: &Value, old: &Value) -> Option<FieldError> {
     if old.is_null() {
         let request = &new["spec"]["request"];
-        let why = signing_request::verify(request.as_str().unwrap_or_default()).err()?;
-        return Some(FieldError::invalid("spec.request", request, why.to_string()));
+        let error = signing_request::verify(request.as_str().unwrap_or_default()).err()?;
+        return Some(FieldError::invalid("spec.request", request, error.to_string()));
     }
     let certificate = text(new, "/status/certificate");
     if certificate.is_empty() || certificate == text(old, "/status/certificate") {
         return None;
     }
-    let why = signing_request::check_certificates(certificate).err()?;
-    Some(FieldError::invalid("status.certificate", &json!("<certificate data>"), why.to_string()))
+    let error = signing_request::check_certificates(certificate).err()?;
+    Some(FieldError::invalid("status.certificate", &json!("<certificate data>"), error.to_string()))
 }
 
 /// Whether the user is authorized for `verb` on the signer, by its name or its `domain/*` wildcard.
-async fn may(context: &Context, user: &UserInfo, verb: &str, signer: &str) -> Result<bool, Status> {
+async fn is_authorized_for_signer(
+    context: &Context,
+    user: &UserInfo,
+    verb: &str,
+    signer: &str,
+) -> Result<bool, Status> {
     let domain = signer.split_once('/').map_or(signer, |(domain, _)| domain);
     for name in [signer.to_owned(), format!("{domain}/*")] {
         let attributes = Attributes {
@@ -160,7 +165,7 @@ impl Plugin for CertificateApproval {
         old: &Value,
     ) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if may(context, request.user, "approve", signer).await? {
+        if is_authorized_for_signer(context, request.user, "approve", signer).await? {
             return Ok(());
         }
         Err(request.forbidden(format!(
@@ -192,7 +197,9 @@ impl Plugin for CertificateSigning {
         old: &Value,
     ) -> Result<(), Status> {
         let signer = text(old, "/spec/signerName");
-        if !is_signed_or_failed(new, old) || may(context, request.user, "sign", signer).await? {
+        if !changes_certificate_or_conditions(new, old)
+            || is_authorized_for_signer(context, request.user, "sign", signer).await?
+        {
             return Ok(());
         }
         Err(request
@@ -201,7 +208,7 @@ impl Plugin for CertificateSigning {
 }
 
 /// Whether a status update changes the certificate or the conditions.
-fn is_signed_or_failed(new: &Value, old: &Value) -> bool {
+fn changes_certificate_or_conditions(new: &Value, old: &Value) -> bool {
     new.at("/status/certificate") != old.at("/status/certificate")
         || new.at("/status/conditions") != old.at("/status/conditions")
 }
@@ -232,9 +239,9 @@ impl Plugin for CertificateSubjectRestriction {
         let parsed = signing_request::parse(text(object, "/spec/request"))
             .map_err(|error| request.forbidden(format!("failed to parse CSR: {error}")))?;
         if parsed.organizations.iter().any(|group| group == "system:masters") {
-            let why =
+            let message =
                 format!("use of {CLIENT_SIGNER} signer with system:masters group is not allowed");
-            return Err(request.forbidden(why));
+            return Err(request.forbidden(message));
         }
         Ok(())
     }
@@ -310,16 +317,16 @@ mod tests {
         .await;
         let approved = json!({"type": "Approved", "status": "True"});
         let failed = json!({"type": "Failed", "status": "True"});
-        for (part, verb, conditions) in [
+        for (subresource, verb, conditions) in [
             ("approval", "approve", json!([approved])),
             ("status", "sign", json!([approved, failed])),
         ] {
-            let path = format!("{REQUESTS}/a/{part}");
+            let path = format!("{REQUESTS}/a/{subresource}");
             let patch = json!({"status": {"conditions": conditions}});
             let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
-            let why =
+            let message =
                 format!("user not permitted to {verb} requests with signerName \"example.com/a\"");
-            assert!(code == 403 && text(&body, "/message").ends_with(&why), "{body}");
+            assert!(code == 403 && text(&body, "/message").ends_with(&message), "{body}");
             grant(&handle, verb, &["signers"], "example.com/a").await;
             let (code, body) = testing::call(&handle, &jane, Method::PATCH, &path, &patch).await;
             assert_eq!(code, 200, "{body}");
@@ -330,9 +337,9 @@ mod tests {
     async fn client_csr_for_system_masters_is_rejected() {
         let handle = testing::server().await;
         let (code, body) = create_csr(&handle, "a", CLIENT_SIGNER, "system:masters").await;
-        let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is \
-                   not allowed";
-        assert!(code == 403 && text(&body, "/message").ends_with(why), "{body}");
+        let message = "use of kubernetes.io/kube-apiserver-client signer with system:masters \
+                       group is not allowed";
+        assert!(code == 403 && text(&body, "/message").ends_with(message), "{body}");
         for (name, signer, group) in
             [("b", CLIENT_SIGNER, "dev"), ("c", "example.com/a", "system:masters")]
         {
@@ -379,7 +386,8 @@ mod tests {
             ("sign", "a.io/b", false),
         ] {
             assert_eq!(
-                may(handle.server().admission.context(), &jane, verb, signer).await,
+                is_authorized_for_signer(handle.server().admission.context(), &jane, verb, signer)
+                    .await,
                 Ok(expected),
                 "{verb} {signer}"
             );
@@ -388,21 +396,21 @@ mod tests {
 
     #[test]
     fn invalid_pem_is_rejected_unless_unchanged() {
-        let with = |certificate: &str| {
+        let csr_with = |certificate: &str| {
             json!({
                 "spec": {"request": "eA=="},
                 "status": {"certificate": certificate},
             })
         };
         assert_eq!(
-            validation_error(&with(""), &Value::Null).map(|error| error.field).as_deref(),
+            validation_error(&csr_with(""), &Value::Null).map(|error| error.field).as_deref(),
             Some("spec.request")
         );
         assert_eq!(
-            validation_error(&with("eA=="), &with("")).map(|error| error.field).as_deref(),
+            validation_error(&csr_with("eA=="), &csr_with("")).map(|error| error.field).as_deref(),
             Some("status.certificate")
         );
-        assert_eq!(validation_error(&with("eA=="), &with("eA==")), None);
+        assert_eq!(validation_error(&csr_with("eA=="), &csr_with("eA==")), None);
     }
 
     #[test]

@@ -13,13 +13,13 @@ use serde_json::{Value, json};
 
 use super::{
     Context,
-    reinvocation::{Hooks, Rounds},
+    reinvocation::{ReinvocationContext, ReinvocationState},
 };
 use crate::{
     audit::{Entry, Level},
     auth::{UserInfo, controllers},
     call::Call,
-    metrics::admission::{Phase, Times},
+    metrics::admission::{Latencies, Phase},
     request::RequestInfo,
     storage::Condition,
     warnings::Warnings,
@@ -79,15 +79,16 @@ pub struct Request<'a> {
     /// Part of a `deletecollection`: webhooks and policies receive an empty request name.
     pub is_delete_collection: bool,
     /// Request deadline.
+    #[deprecated(note = "until=>deadline")]
     pub until: Option<tokio::time::Instant>,
     is_reduced: bool,
     /// The parsed URL; `None` for internal requests.
     info: Option<&'a RequestInfo>,
     /// Audit log entry.
-    entry: Option<&'a Entry>,
+    audit_entry: Option<&'a Entry>,
     warnings: Option<&'a Warnings>,
     conditions: Mutex<Vec<Condition>>,
-    rounds: Mutex<Rounds>,
+    reinvocation: Mutex<ReinvocationContext>,
 }
 
 impl<'a> Request<'a> {
@@ -104,10 +105,10 @@ impl<'a> Request<'a> {
         let dry_run = false;
         let is_patch = false;
         let delete_options = Value::Null;
-        let entry = None;
+        let audit_entry = None;
         let warnings = None;
         let conditions = Mutex::default();
-        let rounds = Mutex::default();
+        let reinvocation = Mutex::default();
         Self {
             user,
             resource,
@@ -123,15 +124,16 @@ impl<'a> Request<'a> {
             until: None,
             is_reduced: false,
             info: None,
-            entry,
+            audit_entry,
             warnings,
             conditions,
-            rounds,
+            reinvocation,
         }
     }
 
     /// Builds the admission request for an API call. `name` is passed separately because a create
     /// has no name in its path.
+    #[deprecated(note = "of=>from_call")]
     pub fn of(
         call: &'a Call,
         resource: &'static Resource,
@@ -144,7 +146,7 @@ impl<'a> Request<'a> {
         request.subresource = &info.subresource;
         request.dry_run = call.is_dry_run()?;
         request.is_patch = info.verb == "patch";
-        request.entry = call.audit_entry.as_deref();
+        request.audit_entry = call.audit_entry.as_deref();
         request.warnings = Some(&call.warnings);
         request.until = call.deadline;
         request.info = Some(info);
@@ -181,6 +183,7 @@ impl<'a> Request<'a> {
 
     /// The name sent to webhooks and policies; empty for a `deletecollection`.
     #[must_use]
+    #[deprecated(note = "shown_name=>review_name")]
     pub fn shown_name(&self) -> &str {
         if self.is_delete_collection { "" } else { self.name }
     }
@@ -193,6 +196,7 @@ impl<'a> Request<'a> {
 
     /// The namespace sent to webhooks and policies. For a Namespace, this is its own name.
     #[must_use]
+    #[deprecated(note = "shown_namespace=>review_namespace")]
     pub fn shown_namespace(&self) -> &str {
         if self.resource.key == NAMESPACES { self.name } else { self.namespace }
     }
@@ -211,12 +215,12 @@ impl<'a> Request<'a> {
             && self.resource.key.plural == key.plural
     }
 
-    /// Builds a 403 Forbidden status with the object's name, if known, followed by `why`.
+    /// Builds a 403 Forbidden status with the object's name, if known, followed by `message`.
     #[must_use]
-    pub fn forbidden(&self, why: impl AsRef<str>) -> Status {
+    pub fn forbidden(&self, message: impl AsRef<str>) -> Status {
         let names = [self.shown_name(), self.generate_name];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown");
-        Status::forbidden(self.resource.key.group, self.resource.key.plural, name, why.as_ref())
+        Status::forbidden(self.resource.key.group, self.resource.key.plural, name, message.as_ref())
     }
 
     /// Adds a `Warning` header to the response, whether the request succeeds or fails.
@@ -227,40 +231,46 @@ impl<'a> Request<'a> {
     }
 
     /// Adds preconditions to the transaction that creates the object.
+    #[deprecated(note = "require=>add_preconditions")]
     pub fn require(&self, conditions: impl IntoIterator<Item = Condition>) {
         self.conditions.lock().extend(conditions);
     }
 
     /// Removes and returns the accumulated preconditions.
     #[must_use]
+    #[deprecated(note = "take_conditions=>take_preconditions")]
     pub fn take_conditions(&self) -> Vec<Condition> {
         std::mem::take(&mut self.conditions.lock())
     }
 
     /// Adds an annotation to the audit event.
     pub fn annotate(&self, key: impl Into<String>, value: impl Into<String>) {
-        if let Some(entry) = self.entry {
-            entry.annotate(key, value);
+        if let Some(audit_entry) = self.audit_entry {
+            audit_entry.annotate(key, value);
         }
     }
 
     /// Adds an audit annotation that contains request content, only at audit level `Request` or
     /// higher.
     pub fn annotate_contents(&self, key: impl Into<String>, value: impl FnOnce() -> String) {
-        if let Some(entry) = self.entry.filter(|entry| entry.level() >= Level::Request) {
-            entry.annotate(key, value());
+        if let Some(audit_entry) =
+            self.audit_entry.filter(|audit_entry| audit_entry.level() >= Level::Request)
+        {
+            audit_entry.annotate(key, value());
         }
     }
 
     /// Takes a plugin's reinvocation state before it calls its webhooks or policies. Return it with
-    /// [`Request::keep_hooks`].
-    pub fn hooks(&self, plugin: &'static str, object: &Value) -> Hooks {
-        self.rounds.lock().begin(plugin, object)
+    /// [`Request::store_reinvocation_state`].
+    #[deprecated(note = "hooks=>take_reinvocation_state")]
+    pub fn hooks(&self, plugin: &'static str, object: &Value) -> ReinvocationState {
+        self.reinvocation.lock().take_state(plugin, object)
     }
 
     /// Stores a plugin's reinvocation state and the object that its webhooks or policies produced.
-    pub fn keep_hooks(&self, plugin: &'static str, hooks: Hooks, object: &Value) {
-        self.rounds.lock().end(plugin, hooks, object);
+    #[deprecated(note = "keep_hooks=>store_reinvocation_state")]
+    pub fn keep_hooks(&self, plugin: &'static str, state: ReinvocationState, object: &Value) {
+        self.reinvocation.lock().store_state(plugin, state, object);
     }
 }
 
@@ -333,9 +343,9 @@ impl Invocation<'_> {
 /// Waits for the cache to catch up if it lacks the request's namespace. Webhooks and policies
 /// select on namespace labels, and another server may have just created the namespace.
 async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
-    let is_known =
+    let is_cached =
         |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
-    if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_known) {
+    if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_cached) {
         return Ok(());
     }
     context.storage.catch_up().await.map(drop)
@@ -344,19 +354,23 @@ async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<
 /// An ordered list of admission plugins, with latency metrics.
 pub struct Chain {
     context: Context,
-    plugins: Vec<(Box<dyn Plugin>, Times)>,
-    times: Times,
+    plugins: Vec<(Box<dyn Plugin>, Latencies)>,
+    latencies: Latencies,
 }
 
 impl Chain {
     /// A chain that calls `plugins` in order and passes `context` to each.
     #[must_use]
     pub fn new(context: Context, plugins: Vec<Box<dyn Plugin>>) -> Self {
-        let timed = |plugin: Box<dyn Plugin>| {
-            let times = Times::new(Some(plugin.name()));
-            (plugin, times)
+        let with_latencies = |plugin: Box<dyn Plugin>| {
+            let latencies = Latencies::new(Some(plugin.name()));
+            (plugin, latencies)
         };
-        Self { context, plugins: plugins.into_iter().map(timed).collect(), times: Times::new(None) }
+        Self {
+            context,
+            plugins: plugins.into_iter().map(with_latencies).collect(),
+            latencies: Latencies::new(None),
+        }
     }
 
     /// The context that plugins receive.
@@ -365,14 +379,15 @@ impl Chain {
         &self.context
     }
 
-    /// Removes the plugins in `unwanted`, and optional plugins that are not in `wanted`.
+    /// Removes the plugins in `disabled`, and optional plugins that are not in `enabled`.
     #[must_use]
-    pub fn choose(mut self, wanted: &[String], unwanted: &[String]) -> Self {
-        let has =
+    #[deprecated(note = "choose=>select_plugins")]
+    pub fn choose(mut self, enabled: &[String], disabled: &[String]) -> Self {
+        let is_listed =
             |names: &[String], plugin: &dyn Plugin| names.iter().any(|name| name == plugin.name());
         self.plugins.retain(|(plugin, _)| {
             let plugin = plugin.as_ref();
-            !has(unwanted, plugin) && (!plugin.is_optional() || has(wanted, plugin))
+            !is_listed(disabled, plugin) && (!plugin.is_optional() || is_listed(enabled, plugin))
         });
         self
     }
@@ -393,7 +408,7 @@ impl Chain {
         object: &mut Value,
         old: &Value,
     ) -> Result<(), Status> {
-        *request.rounds.lock() = Rounds::default();
+        *request.reinvocation.lock() = ReinvocationContext::default();
         wait_for_namespace(&self.context, request).await?;
         self.run(request, Invocation::Mutate(object), old).await
     }
@@ -415,17 +430,17 @@ impl Chain {
         mut invocation: Invocation<'_>,
         old: &Value,
     ) -> Result<(), Status> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let phase = invocation.phase();
-        let mut answer = self.run_plugins(request, &mut invocation, old).await;
-        if answer.is_ok()
+        let mut result = self.run_plugins(request, &mut invocation, old).await;
+        if result.is_ok()
             && matches!(invocation, Invocation::Mutate(_))
-            && request.rounds.lock().start_second_round()
+            && request.reinvocation.lock().start_second_round()
         {
-            answer = self.run_plugins(request, &mut invocation, old).await;
+            result = self.run_plugins(request, &mut invocation, old).await;
         }
-        self.times.observe(phase, request.operation, answer.is_err(), begun);
-        answer
+        self.latencies.observe(phase, request.operation, result.is_err(), started_at);
+        result
     }
 
     /// Calls each applicable plugin until one rejects the request, and records per-plugin latency.
@@ -435,9 +450,10 @@ impl Chain {
         invocation: &mut Invocation<'_>,
         old: &Value,
     ) -> Result<(), Status> {
-        for (plugin, times) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request)) {
-            let began = Instant::now();
-            let answer = match invocation {
+        for (plugin, latencies) in self.plugins.iter().filter(|(plugin, _)| plugin.handles(request))
+        {
+            let started_at = Instant::now();
+            let result = match invocation {
                 Invocation::Mutate(object) => {
                     plugin.mutate(&self.context, request, object, old).await
                 }
@@ -445,13 +461,13 @@ impl Chain {
                     plugin.validate(&self.context, request, object, old).await
                 }
             };
-            times.observe(invocation.phase(), request.operation, answer.is_err(), began);
-            if let Err(status) = &answer
+            latencies.observe(invocation.phase(), request.operation, result.is_err(), started_at);
+            if let Err(status) = &result
                 && AUTHORIZING_PLUGINS.contains(&plugin.name())
             {
                 controllers::log_denial(request.user, status);
             }
-            answer?;
+            result?;
         }
         Ok(())
     }

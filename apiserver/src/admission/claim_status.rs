@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// User extra key that holds the node name of a pod-bound ServiceAccount token.
-const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
+const NODE_NAME_EXTRA_KEY: &str = "authentication.kubernetes.io/node-name";
 
 pub struct ResourceClaimStatus;
 
@@ -50,23 +50,27 @@ impl Plugin for ResourceClaimStatus {
         let old = &old["status"];
         let verb = if request.is_patch { "patch" } else { "update" };
         let mut errors = Vec::new();
-        let users = |status: &Value| status["reservedFor"].as_array().cloned().unwrap_or_default();
-        if new["allocation"] != old["allocation"] || users(new) != users(old) {
-            let wanted = attributes(request, verb, "binding", "");
-            if let Err(refused) = context
+        let consumers =
+            |status: &Value| status["reservedFor"].as_array().cloned().unwrap_or_default();
+        if new["allocation"] != old["allocation"] || consumers(new) != consumers(old) {
+            let binding_attributes = attributes(request, verb, "binding", "");
+            if let Err(denial) = context
                 .access
-                .authorize(request.user, &Attributes { namespace: String::new(), ..wanted })
+                .authorize(
+                    request.user,
+                    &Attributes { namespace: String::new(), ..binding_attributes },
+                )
                 .await
             {
-                if refused.code == 503 {
-                    return Err(refused);
+                if denial.code == 503 {
+                    return Err(denial);
                 }
-                let why = format!(
+                let message = format!(
                     "changing status.allocation or status.reservedFor requires \
                      resource=\"resourceclaims/binding\", verb=\"{verb}\" permission: {}",
-                    refused.message
+                    denial.message
                 );
-                errors.push(FieldError::forbidden("status.allocation", why));
+                errors.push(FieldError::forbidden("status.allocation", message));
             }
         }
         // Without an allocation, `status.devices` is dropped, so it needs no authorization.
@@ -74,17 +78,17 @@ impl Plugin for ResourceClaimStatus {
             if new["allocation"].is_null() { BTreeSet::new() } else { changed_drivers(new, old) };
         let verbs = verbs(request.user, &new["allocation"], verb);
         for driver in drivers {
-            if let Err(refused) = authorize_driver(context, request, &verbs, driver).await {
-                if refused.code == 503 {
-                    return Err(refused);
+            if let Err(denial) = authorize_driver(context, request, &verbs, driver).await {
+                if denial.code == 503 {
+                    return Err(denial);
                 }
-                let why = format!(
+                let message = format!(
                     "changing status.devices requires resource=\"resourceclaims/driver\", \
                      verb=\"[{}]\" permission: {}",
                     verbs.join(" "),
-                    refused.message
+                    denial.message
                 );
-                errors.push(FieldError::forbidden("status.devices", why));
+                errors.push(FieldError::forbidden("status.devices", message));
             }
         }
         let key = &request.resource.key;
@@ -118,7 +122,7 @@ async fn authorize_driver(
     verbs: &[String],
     driver: &str,
 ) -> Result<(), Status> {
-    let mut first = None;
+    let mut first_denial = None;
     for verb in verbs {
         match context
             .access
@@ -127,34 +131,42 @@ async fn authorize_driver(
         {
             Ok(()) => return Ok(()),
             Err(unavailable) if unavailable.code == 503 => return Err(unavailable),
-            Err(refused) => drop(first.get_or_insert(refused)),
+            Err(denial) => drop(first_denial.get_or_insert(denial)),
         }
     }
-    first.map_or(Ok(()), Err)
+    first_denial.map_or(Ok(()), Err)
 }
 
 /// The verbs that permit a device status update. `associated-node` applies only to a ServiceAccount
 /// on the allocation's node.
 fn verbs(user: &UserInfo, allocation: &Value, verb: &str) -> Vec<String> {
-    let own =
-        user.extra.get(NODE_NAME).filter(|_| split_service_account_name(&user.name).is_some());
-    let is_there = own.is_some_and(
-        |own| matches!(own.as_slice(), [own] if Some(own.as_str()) == node(allocation)),
-    );
-    let prefixes: &[&str] =
-        if is_there { &["associated-node", "arbitrary-node"] } else { &["arbitrary-node"] };
+    let user_node = user
+        .extra
+        .get(NODE_NAME_EXTRA_KEY)
+        .filter(|_| split_service_account_name(&user.name).is_some());
+    let is_on_allocated_node = user_node.is_some_and(|user_node| {
+        matches!(
+            user_node.as_slice(),
+            [user_node] if Some(user_node.as_str()) == allocated_node(allocation),
+        )
+    });
+    let prefixes: &[&str] = if is_on_allocated_node {
+        &["associated-node", "arbitrary-node"]
+    } else {
+        &["arbitrary-node"]
+    };
     prefixes.iter().map(|prefix| format!("{prefix}:{verb}")).collect()
 }
 
 /// The allocation's node, if it selects exactly one by name.
-fn node(allocation: &Value) -> Option<&str> {
+fn allocated_node(allocation: &Value) -> Option<&str> {
     let [term] = allocation["nodeSelector"]["nodeSelectorTerms"].as_array()?.as_slice() else {
         return None;
     };
     let [field] = term["matchFields"].as_array()?.as_slice() else { return None };
-    let is_alone = term["matchExpressions"].as_array().is_none_or(Vec::is_empty);
+    let has_no_expressions = term["matchExpressions"].as_array().is_none_or(Vec::is_empty);
     let [name] = field["values"].as_array()?.as_slice() else { return None };
-    (is_alone && field["key"] == "metadata.name" && field["operator"] == "In")
+    (has_no_expressions && field["key"] == "metadata.name" && field["operator"] == "In")
         .then(|| name.as_str())
         .flatten()
 }
@@ -172,8 +184,8 @@ fn changed_drivers<'a>(new: &'a Value, old: &'a Value) -> BTreeSet<&'a str> {
     };
     let new = reported(new);
     let old = reported(old);
-    let all = new.keys().chain(old.keys());
-    all.filter(|key| new.get(*key) != old.get(*key)).map(|[driver, ..]| *driver).collect()
+    let keys = new.keys().chain(old.keys());
+    keys.filter(|key| new.get(*key) != old.get(*key)).map(|[driver, ..]| *driver).collect()
 }
 
 #[cfg(test)]
@@ -197,20 +209,24 @@ mod tests {
                 "verbs": verbs,
             })
         };
-        let mut own = rule("resourceclaims/driver", &["associated-node:update"]);
-        own["resourceNames"] = json!(["gpu.example.com"]);
+        let mut driver_rule = rule("resourceclaims/driver", &["associated-node:update"]);
+        driver_rule["resourceNames"] = json!(["gpu.example.com"]);
         let role = json!({
             "metadata": {"name": "driver"},
-            "rules": [rule("resourceclaims/status", &["update"]), own],
+            "rules": [rule("resourceclaims/status", &["update"]), driver_rule],
         });
-        let account = json!({"kind": "ServiceAccount", "namespace": "default", "name": "driver"});
+        let service_account =
+            json!({"kind": "ServiceAccount", "namespace": "default", "name": "driver"});
         let reference = json!({
             "apiGroup": "rbac.authorization.k8s.io",
             "kind": "ClusterRole",
             "name": "driver",
         });
-        let binding =
-            json!({"metadata": {"name": "driver"}, "roleRef": reference, "subjects": [account]});
+        let binding = json!({
+            "metadata": {"name": "driver"},
+            "roleRef": reference,
+            "subjects": [service_account],
+        });
         let request = json!({"name": "gpu", "exactly": {"deviceClassName": "gpu.example.com"}});
         let claim =
             json!({"metadata": {"name": "a"}, "spec": {"devices": {"requests": [request]}}});
@@ -220,8 +236,8 @@ mod tests {
             (format!("{rbac}/clusterrolebindings"), binding),
             (CLAIMS.to_owned(), claim),
         ] {
-            let (code, answer) = testing::call(&handle, &admin, Method::POST, &path, &body).await;
-            assert_eq!(code, StatusCode::CREATED, "{answer}");
+            let (code, response) = testing::call(&handle, &admin, Method::POST, &path, &body).await;
+            assert_eq!(code, StatusCode::CREATED, "{response}");
         }
         let update = async |user: &UserInfo, status: Value| {
             let path = format!("{CLAIMS}/a/status");
@@ -241,26 +257,26 @@ mod tests {
             json!({"allocation": {"devices": {"results": [result]}, "nodeSelector": selector}});
         let mut reported = allocated.clone();
         reported["devices"] = json!([device]);
-        let on = |node: &str| UserInfo {
+        let driver_on = |node: &str| UserInfo {
             name: "system:serviceaccount:default:driver".to_owned(),
-            extra: BTreeMap::from([(NODE_NAME.to_owned(), vec![node.to_owned()])]),
+            extra: BTreeMap::from([(NODE_NAME_EXTRA_KEY.to_owned(), vec![node.to_owned()])]),
             ..UserInfo::default()
         };
-        let (code, refused) = update(&on("n"), allocated.clone()).await;
+        let (code, denial) = update(&driver_on("n"), allocated.clone()).await;
         assert_eq!(
-            (code, &refused["details"]["causes"][0]["field"]),
+            (code, &denial["details"]["causes"][0]["field"]),
             (StatusCode::UNPROCESSABLE_ENTITY, &json!("status.allocation"))
         );
-        let (code, answer) = update(&admin, allocated).await;
-        assert_eq!(code, StatusCode::OK, "{answer}");
-        let (_, refused) = update(&on("other"), reported.clone()).await;
+        let (code, response) = update(&admin, allocated).await;
+        assert_eq!(code, StatusCode::OK, "{response}");
+        let (_, denial) = update(&driver_on("other"), reported.clone()).await;
         assert!(
-            refused["message"]
+            denial["message"]
                 .as_str()
                 .is_some_and(|text| text.contains("cannot arbitrary-node:update")),
-            "{refused}"
+            "{denial}"
         );
-        let (code, answer) = update(&on("n"), reported).await;
-        assert_eq!(code, StatusCode::OK, "{answer}");
+        let (code, response) = update(&driver_on("n"), reported).await;
+        assert_eq!(code, StatusCode::OK, "{response}");
     }
 }

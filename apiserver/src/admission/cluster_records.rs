@@ -97,7 +97,7 @@ async fn exposes_writer_token(
     if !is_writer(context, stored).await? {
         return Ok(false);
     }
-    let read = Attributes {
+    let list_secret = Attributes {
         verb: "list".to_owned(),
         version: "v1".to_owned(),
         resource: SECRETS.plural.to_owned(),
@@ -105,7 +105,7 @@ async fn exposes_writer_token(
         name: meta::name(old).to_owned(),
         ..Attributes::default()
     };
-    Ok(!context.access.decide(user, &read).await?.is_allowed())
+    Ok(!context.access.decide(user, &list_secret).await?.is_allowed())
 }
 
 async fn is_writer(context: &Context, service_account: &str) -> Result<bool, Status> {
@@ -220,10 +220,16 @@ mod tests {
             .await,
             201
         );
-        let elsewhere = json!({ "metadata": { "name": "kontiki-token-1" } });
+        let in_other_namespace = json!({ "metadata": { "name": "kontiki-token-1" } });
         assert_eq!(
-            code(&handle, "writer", Method::POST, "/api/v1/namespaces/default/secrets", &elsewhere)
-                .await,
+            code(
+                &handle,
+                "writer",
+                Method::POST,
+                "/api/v1/namespaces/default/secrets",
+                &in_other_namespace
+            )
+            .await,
             201
         );
     }

@@ -20,14 +20,17 @@ pub struct Configuration {
     pub pod_security: pod_security::Configuration,
     /// Default toleration seconds for not-ready and unreachable nodes. Set by flags, not by the
     /// file.
+    #[deprecated(note = "failing_nodes=>default_toleration_seconds")]
     pub failing_nodes: Tolerated,
     /// `EventRateLimit` limits.
-    pub events: optional::Limits,
+    #[deprecated(note = "events=>event_rate_limits")]
+    pub events: optional::EventRateLimits,
     /// `PodNodeSelector` selectors, by namespace.
-    pub node_selectors: optional::Selectors,
+    pub node_selectors: optional::NodeSelectors,
     /// `PodTolerationRestriction` defaults and allowlist.
     pub tolerations: optional::Tolerations,
     /// Resources that may be consumed only if a ResourceQuota covers them.
+    #[deprecated(note = "limited=>limited_resources")]
     pub limited: Vec<Limited>,
     /// Client credentials for mutating webhooks.
     pub mutating_webhooks: Credentials,
@@ -42,10 +45,10 @@ pub enum ConfigurationError {
     #[error(transparent)]
     Syntax(#[from] kontiki_yaml::Error),
     /// Unexpected `kind` or `apiVersion`.
-    #[error("expected kind {wanted}, found {kind} of {version}")]
+    #[error("expected kind {expected}, found {kind} of {version}")]
     Kind {
         /// The expected kind and version.
-        wanted: &'static str,
+        expected: &'static str,
         kind: String,
         version: String,
     },
@@ -87,12 +90,13 @@ impl Configuration {
         read: impl Fn(&Path) -> io::Result<Vec<u8>> + Clone + Send + Sync + 'static,
     ) -> Result<Self, ConfigurationError> {
         let file: File = kontiki_yaml::from_slice_strict(text)?;
-        let is_old = file.api_version == "apiserver.k8s.io/v1alpha1";
-        let version = if is_old { "apiserver.config.k8s.io/v1" } else { file.api_version.as_str() };
+        let is_v1alpha1 = file.api_version == "apiserver.k8s.io/v1alpha1";
+        let version =
+            if is_v1alpha1 { "apiserver.config.k8s.io/v1" } else { file.api_version.as_str() };
         check_kind("AdmissionConfiguration of apiserver.config.k8s.io/v1", &file.kind, version)?;
         let mut configuration = Self::default();
         for plugin in file.plugins {
-            let own = if plugin.path.is_empty() {
+            let section = if plugin.path.is_empty() {
                 plugin.configuration
             } else {
                 let text = read(Path::new(&plugin.path))
@@ -103,24 +107,29 @@ impl Configuration {
             };
             match plugin.name.as_str() {
                 "PodSecurity" => {
-                    configuration.pod_security = pod_security::Configuration::parse(own)?
+                    configuration.pod_security = pod_security::Configuration::parse(section)?
                 }
-                _ if own.is_null() => {}
+                _ if section.is_null() => {}
                 "EventRateLimit" => {
-                    configuration.events = of_plugin(&plugin.name, own)?;
-                    configuration.events.check().map_err(ConfigurationError::Value)?;
+                    configuration.events = parse_section(&plugin.name, section)?;
+                    configuration.events.validate()?;
                 }
-                "PodNodeSelector" => configuration.node_selectors = of_plugin(&plugin.name, own)?,
+                "PodNodeSelector" => {
+                    configuration.node_selectors = parse_section(&plugin.name, section)?
+                }
                 "PodTolerationRestriction" => {
-                    configuration.tolerations = of_plugin(&plugin.name, own)?
+                    configuration.tolerations = parse_section(&plugin.name, section)?
                 }
-                "ResourceQuota" => configuration.limited = limited(&plugin.name, own)?,
+                "ResourceQuota" => {
+                    configuration.limited = parse_limited_resources(&plugin.name, section)?
+                }
                 "MutatingAdmissionWebhook" => {
-                    configuration.mutating_webhooks = credentials(&plugin.name, own, read.clone())?
+                    configuration.mutating_webhooks =
+                        load_webhook_credentials(&plugin.name, section, read.clone())?
                 }
                 "ValidatingAdmissionWebhook" => {
                     configuration.validating_webhooks =
-                        credentials(&plugin.name, own, read.clone())?
+                        load_webhook_credentials(&plugin.name, section, read.clone())?
                 }
                 _ => return Err(ConfigurationError::Plugin(plugin.name)),
             }
@@ -131,7 +140,7 @@ impl Configuration {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Quotas {
+struct QuotaConfiguration {
     #[serde(default)]
     api_version: String,
     #[serde(default)]
@@ -141,27 +150,32 @@ struct Quotas {
 }
 
 /// Parses the `limitedResources` of a `ResourceQuotaConfiguration`.
-fn limited(plugin: &str, own: Value) -> Result<Vec<Limited>, ConfigurationError> {
-    let Quotas { api_version, kind, limited_resources: limited } = of_plugin(plugin, own)?;
-    let old = ["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"];
-    if kind != "Configuration" || !old.contains(&api_version.as_str()) {
+fn parse_limited_resources(
+    plugin: &str,
+    section: Value,
+) -> Result<Vec<Limited>, ConfigurationError> {
+    let QuotaConfiguration { api_version, kind, limited_resources } =
+        parse_section(plugin, section)?;
+    let legacy_versions =
+        ["resourcequota.admission.k8s.io/v1beta1", "resourcequota.admission.k8s.io/v1alpha1"];
+    if kind != "Configuration" || !legacy_versions.contains(&api_version.as_str()) {
         check_kind(
             "ResourceQuotaConfiguration of apiserver.config.k8s.io/v1",
             &kind,
             &api_version,
         )?;
     }
-    match limited.iter().position(|limited| limited.resource.is_empty()) {
+    match limited_resources.iter().position(|limited| limited.resource.is_empty()) {
         Some(index) => Err(ConfigurationError::Value(format!(
             "limitedResources[{index}].resource: Required value"
         ))),
-        None => Ok(limited),
+        None => Ok(limited_resources),
     }
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Webhooks {
+struct WebhookConfiguration {
     #[serde(default)]
     api_version: String,
     #[serde(default)]
@@ -171,20 +185,21 @@ struct Webhooks {
 }
 
 /// Loads webhook client credentials from the plugin's `kubeConfigFile`.
-fn credentials(
+fn load_webhook_credentials(
     plugin: &str,
-    own: Value,
+    section: Value,
     read: impl Fn(&Path) -> io::Result<Vec<u8>> + Clone + Send + Sync + 'static,
 ) -> Result<Credentials, ConfigurationError> {
-    let Webhooks { api_version, kind, kube_config_file: path } = of_plugin(plugin, own)?;
+    let WebhookConfiguration { api_version, kind, kube_config_file: path } =
+        parse_section(plugin, section)?;
     check_kind("WebhookAdmissionConfiguration of apiserver.config.k8s.io/v1", &kind, &api_version)?;
     if path.is_empty() {
         return Ok(Credentials::default());
     }
     if !path.starts_with('/') {
-        let problem =
+        let message =
             format!("kubeConfigFile: Invalid value: {path:?}: must be an absolute file path");
-        return Err(ConfigurationError::Value(problem));
+        return Err(ConfigurationError::Value(message));
     }
     let text =
         read(Path::new(&path)).map_err(|error| ConfigurationError::File(path.clone(), error))?;
@@ -195,7 +210,7 @@ fn credentials(
 }
 
 /// Deserializes one plugin's section of the configuration.
-pub fn of_plugin<T: serde::de::DeserializeOwned>(
+pub fn parse_section<T: serde::de::DeserializeOwned>(
     name: &str,
     configuration: Value,
 ) -> Result<T, ConfigurationError> {
@@ -203,17 +218,17 @@ pub fn of_plugin<T: serde::de::DeserializeOwned>(
         .map_err(|error| ConfigurationError::Value(format!("{name}: {error}")))
 }
 
-/// Checks a configuration's `kind` and `apiVersion` against `wanted`, which has the form
+/// Checks a configuration's `kind` and `apiVersion` against `expected`, which has the form
 /// `KIND of VERSION`.
 pub fn check_kind(
-    wanted: &'static str,
+    expected: &'static str,
     kind: &str,
     version: &str,
 ) -> Result<(), ConfigurationError> {
-    if wanted == format!("{kind} of {version}") {
+    if expected == format!("{kind} of {version}") {
         return Ok(());
     }
-    Err(ConfigurationError::Kind { wanted, kind: kind.to_owned(), version: version.to_owned() })
+    Err(ConfigurationError::Kind { expected, kind: kind.to_owned(), version: version.to_owned() })
 }
 
 #[cfg(test)]
@@ -226,22 +241,22 @@ mod tests {
 
     #[test]
     fn plugin_configuration_is_read_inline_or_from_a_file() {
-        let own = "{apiVersion: pod-security.admission.config.k8s.io/v1, kind: \
+        let section = "{apiVersion: pod-security.admission.config.k8s.io/v1, kind: \
                    PodSecurityConfiguration, defaults: {enforce: baseline}}";
         let parse = |plugin: &str| {
             let read = move |path: &Path| {
                 if path == Path::new("a.yaml") {
-                    Ok(own.into())
+                    Ok(section.into())
                 } else {
                     Err(io::ErrorKind::NotFound.into())
                 }
             };
             Configuration::parse(format!("{HEAD}{plugin}]}}").as_bytes(), read)
         };
-        let here = parse(&format!("{{name: PodSecurity, configuration: {own}}}")).unwrap();
-        assert_eq!(here, parse("{name: PodSecurity, path: a.yaml}").unwrap());
-        assert_ne!(here, Configuration::default());
-        for (plugin, part) in [
+        let inline = parse(&format!("{{name: PodSecurity, configuration: {section}}}")).unwrap();
+        assert_eq!(inline, parse("{name: PodSecurity, path: a.yaml}").unwrap());
+        assert_ne!(inline, Configuration::default());
+        for (plugin, expected) in [
             ("{name: PodSecurity, path: b.yaml}", "b.yaml: "),
             ("{name: EventRateLimit, configuration: {limits: []}}", "must not be empty"),
             (
@@ -264,7 +279,7 @@ mod tests {
             ("{name: PodSecurity, configuration: {kind: X, apiVersion: v1}}", "found X of v1"),
         ] {
             let error = parse(plugin).unwrap_err().to_string();
-            assert!(error.contains(part), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

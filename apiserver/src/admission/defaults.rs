@@ -10,19 +10,19 @@ use serde_json::{Value, json};
 
 use super::{Context, Operation, Plugin, Request, lookup};
 
-const DEFAULT_CLASS: &str = "ingressclass.kubernetes.io/is-default-class";
+const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
 /// Name of the class annotated as the default. If there are several, the newest wins, with ties
 /// broken by name.
 pub fn newest_default(classes: &[Value], annotations: &[&str]) -> Option<String> {
-    let marked = |class: &&Value| {
+    let is_default = |class: &&Value| {
         annotations.iter().any(|name| meta::annotation(class, name) == Some("true"))
     };
     let created = |class: &Value| meta::text(class, "creationTimestamp").to_owned();
-    let mut defaults: Vec<&Value> = classes.iter().filter(marked).collect();
-    defaults.sort_by(|one, other| {
-        created(other).cmp(&created(one)).then_with(|| meta::name(one).cmp(meta::name(other)))
+    let mut defaults: Vec<&Value> = classes.iter().filter(is_default).collect();
+    defaults.sort_by(|left, right| {
+        created(right).cmp(&created(left)).then_with(|| meta::name(left).cmp(meta::name(right)))
     });
     defaults.first().map(|class| meta::name(class).to_owned())
 }
@@ -47,13 +47,14 @@ impl Plugin for DefaultIngressClass {
         ingress: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let named = ingress.at("/spec/ingressClassName").is_some_and(|class| !class.is_null());
-        if named || meta::annotation(ingress, CLASS_ANNOTATION).is_some() {
+        let has_class = ingress.at("/spec/ingressClassName").is_some_and(|class| !class.is_null());
+        if has_class || meta::annotation(ingress, CLASS_ANNOTATION).is_some() {
             return Ok(());
         }
-        if let Some(class) =
-            newest_default(&lookup::list(&context.storage, &INGRESS_CLASSES, ""), &[DEFAULT_CLASS])
-        {
+        if let Some(class) = newest_default(
+            &lookup::list(&context.storage, &INGRESS_CLASSES, ""),
+            &[DEFAULT_CLASS_ANNOTATION],
+        ) {
             ingress["spec"]["ingressClassName"] = json!(class);
         }
         Ok(())
@@ -71,7 +72,7 @@ mod tests {
                 "metadata": {
                     "name": name,
                     "creationTimestamp": created,
-                    "annotations": {(DEFAULT_CLASS): default},
+                    "annotations": {(DEFAULT_CLASS_ANNOTATION): default},
                 },
             })
         };
@@ -81,7 +82,7 @@ mod tests {
             class("b", "2026-01-02T00:00:00Z", "true"),
             class("d", "2026-01-03T00:00:00Z", "false"),
         ];
-        assert_eq!(newest_default(&classes, &[DEFAULT_CLASS]).as_deref(), Some("b"));
-        assert_eq!(newest_default(&classes[3..], &[DEFAULT_CLASS]), None);
+        assert_eq!(newest_default(&classes, &[DEFAULT_CLASS_ANNOTATION]).as_deref(), Some("b"));
+        assert_eq!(newest_default(&classes[3..], &[DEFAULT_CLASS_ANNOTATION]), None);
     }
 }

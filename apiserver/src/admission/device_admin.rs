@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup};
 
-const LABEL: &str = "resource.kubernetes.io/admin-access";
+const ADMIN_ACCESS_LABEL: &str = "resource.kubernetes.io/admin-access";
 
 pub struct DeviceAdminAccess;
 
@@ -59,7 +59,7 @@ impl Plugin for DeviceAdminAccess {
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
             .await?
             .unwrap_or_default();
-        if meta::label(&namespace, LABEL) == Some("true") {
+        if meta::label(&namespace, ADMIN_ACCESS_LABEL) == Some("true") {
             return Ok(());
         }
         let key = &request.resource.key;
@@ -76,8 +76,10 @@ fn request_errors(object: &Value) -> Vec<FieldError> {
         .into_iter()
         .flatten()
         .enumerate();
-    let wants = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
-    wants.map(|(index, _)| refusal(&format!("spec.devices.requests[{index}]"))).collect()
+    let admin_requests = requests.filter(|(_, request)| request["exactly"]["adminAccess"] == true);
+    admin_requests
+        .map(|(index, _)| admin_access_error(&format!("spec.devices.requests[{index}]")))
+        .collect()
 }
 
 /// One error per allocation result with `adminAccess`. Drivers act on the results, regardless of
@@ -89,13 +91,18 @@ fn allocation_errors(claim: &Value) -> Vec<FieldError> {
         .into_iter()
         .flatten()
         .enumerate();
-    let has = results.filter(|(_, result)| result["adminAccess"] == true);
-    has.map(|(index, _)| refusal(&format!("status.allocation.devices.results[{index}]"))).collect()
+    let admin_results = results.filter(|(_, result)| result["adminAccess"] == true);
+    admin_results
+        .map(|(index, _)| {
+            admin_access_error(&format!("status.allocation.devices.results[{index}]"))
+        })
+        .collect()
 }
 
-fn refusal(path: &str) -> FieldError {
+fn admin_access_error(path: &str) -> FieldError {
     let detail = format!(
-        "admin access to devices requires the `{LABEL}: true` label on the containing namespace"
+        "admin access to devices requires the `{ADMIN_ACCESS_LABEL}: true` label on the \
+         containing namespace"
     );
     FieldError::forbidden(format!("{path}.adminAccess"), detail)
 }
@@ -119,13 +126,14 @@ mod tests {
             let path = format!("/apis/resource.k8s.io/v1/namespaces/{namespace}/resourceclaims");
             testing::call(&handle, &user, Method::POST, &path, &claim).await
         };
-        let (code, refused) = create("default").await;
-        assert_eq!(code, StatusCode::UNPROCESSABLE_ENTITY, "{refused}");
+        let (code, rejection) = create("default").await;
+        assert_eq!(code, StatusCode::UNPROCESSABLE_ENTITY, "{rejection}");
         assert_eq!(
-            refused["details"]["causes"][0]["field"],
+            rejection["details"]["causes"][0]["field"],
             "spec.devices.requests[0].adminAccess"
         );
-        let admins = json!({"metadata": {"name": "admins", "labels": {super::LABEL: "true"}}});
+        let admins =
+            json!({"metadata": {"name": "admins", "labels": {super::ADMIN_ACCESS_LABEL: "true"}}});
         testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &admins).await;
         assert_eq!(create("admins").await.0, StatusCode::CREATED);
     }
@@ -154,21 +162,22 @@ mod tests {
         let reserved =
             json!({"status": {"reservedFor": [{"resource": "pods", "name": "p", "uid": "1"}]}});
         let path = format!("{CLAIMS}/a/status");
-        let (_, refused) = testing::call(&handle, &user, Method::PATCH, &path, &allocated).await;
+        let (_, rejection) = testing::call(&handle, &user, Method::PATCH, &path, &allocated).await;
         assert_eq!(
-            refused["details"]["causes"][0]["field"],
+            rejection["details"]["causes"][0]["field"],
             "status.allocation.devices.results[0].adminAccess",
-            "{refused}"
+            "{rejection}"
         );
         for (label, patch) in [("true", allocated), ("false", reserved)] {
-            let labelled = json!({"metadata": {"labels": {super::LABEL: label}}});
+            let labelled = json!({"metadata": {"labels": {super::ADMIN_ACCESS_LABEL: label}}});
             assert_eq!(
                 testing::call(&handle, &user, Method::PATCH, NAMESPACE, &labelled).await.0,
                 StatusCode::OK
             );
             handle.server().storage.catch_up().await.unwrap();
-            let (code, answer) = testing::call(&handle, &user, Method::PATCH, &path, &patch).await;
-            assert_eq!(code, StatusCode::OK, "{answer}");
+            let (code, response) =
+                testing::call(&handle, &user, Method::PATCH, &path, &patch).await;
+            assert_eq!(code, StatusCode::OK, "{response}");
         }
     }
 }

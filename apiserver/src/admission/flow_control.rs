@@ -44,9 +44,9 @@ impl Plugin for MandatoryFlowControl {
         _: &Value,
     ) -> Result<(), Status> {
         let key = &request.resource.key;
-        let refuse =
+        let reject =
             |error| Err(Status::invalid(key.group, key.kind, meta::name(object), &[error]));
-        validation_error(key.kind, object).map_or(Ok(()), refuse)
+        validation_error(key.kind, object).map_or(Ok(()), reject)
     }
 }
 
@@ -56,13 +56,14 @@ fn fixed_spec(kind: &str, object: &Value) -> Option<Value> {
     let fixed = flowcontrol::mandatory()
         .into_iter()
         .find(|fixed| fixed["kind"] == *kind && meta::name(fixed) == name)?;
-    let mut wanted = fixed["spec"].clone();
+    let mut required = fixed["spec"].clone();
     if is_adjustable(kind, name)
-        && let (Some(wanted), Some(exempt)) = (wanted.as_object_mut(), object["spec"].get(EXEMPT))
+        && let (Some(required), Some(exempt)) =
+            (required.as_object_mut(), object["spec"].get(EXEMPT))
     {
-        wanted.insert(EXEMPT.to_owned(), exempt.clone());
+        required.insert(EXEMPT.to_owned(), exempt.clone());
     }
-    Some(wanted)
+    Some(required)
 }
 
 /// Whether this is the `exempt` priority level, whose `spec.exempt` (shares and lending) users may
@@ -74,19 +75,19 @@ fn is_adjustable(kind: &str, name: &str) -> bool {
 fn validation_error(kind: &str, object: &Value) -> Option<FieldError> {
     let name = meta::name(object);
     let spec = &object["spec"];
-    let wanted = fixed_spec(kind, object)?;
+    let required = fixed_spec(kind, object)?;
     let except = if is_adjustable(kind, name) { " except the 'spec.exempt' field" } else { "" };
     let detail = format!("spec of '{name}'{except} must equal the fixed value");
-    (*spec != wanted)
+    (*spec != required)
         .then(|| FieldError::invalid_as(&format!("flowcontrol.{kind}Spec"), "spec", spec, detail))
 }
 
 /// Returns a mandatory object with its spec reset, if the stored spec differs from the required
 /// one.
-pub fn restored(kind: &str, found: &Value) -> Option<Value> {
-    let wanted = fixed_spec(kind, found).filter(|wanted| *wanted != found["spec"])?;
-    let mut restored = found.clone();
-    restored["spec"] = wanted;
+pub fn with_fixed_spec(kind: &str, stored: &Value) -> Option<Value> {
+    let required = fixed_spec(kind, stored).filter(|required| *required != stored["spec"])?;
+    let mut restored = stored.clone();
+    restored["spec"] = required;
     Some(restored)
 }
 
@@ -106,7 +107,7 @@ mod tests {
             let is_reported = validation_error(key.kind, &changed)
                 .map(|error| error.detail.contains("must equal the fixed value"));
             assert_eq!(is_reported, is_fixed.then_some(true), "{object}");
-            assert_eq!(restored(key.kind, &changed), is_fixed.then_some(object));
+            assert_eq!(with_fixed_spec(key.kind, &changed), is_fixed.then_some(object));
         }
         let mut level = json!({
             "metadata": {"name": "exempt"},

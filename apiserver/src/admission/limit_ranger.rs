@@ -74,8 +74,8 @@ impl Plugin for LimitRanger {
             };
             match errors.as_slice() {
                 [] => {}
-                [one] => return Err(request.forbidden(one)),
-                many => return Err(request.forbidden(format!("[{}]", many.join(", ")))),
+                [message] => return Err(request.forbidden(message)),
+                messages => return Err(request.forbidden(format!("[{}]", messages.join(", ")))),
             }
         }
         Ok(())
@@ -101,52 +101,59 @@ fn set_defaults(pod: &mut Value, range: &Value) {
         limit_defaults
             .extend(entries(limit, "default").map(|(name, value)| (name.clone(), value.clone())));
     }
-    let mut notes = Vec::new();
-    for (list, what) in [("containers", "container"), ("initContainers", "init container")] {
+    let mut descriptions = Vec::new();
+    for (list, container_kind) in
+        [("containers", "container"), ("initContainers", "init container")]
+    {
         let Some(containers) = pod.at_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut)
         else {
             continue;
         };
         for container in containers {
             let name = container["name"].as_str().unwrap_or_default().to_owned();
-            for (field, word, defaults) in
+            for (field, noun, defaults) in
                 [("requests", "request", &requests), ("limits", "limit", &limit_defaults)]
             {
-                let set = fill(container, field, defaults);
-                if !set.is_empty() {
-                    notes.push(format!("{} {word} for {what} {name}", set.join(", ")));
+                let added = add_missing_defaults(container, field, defaults);
+                if !added.is_empty() {
+                    descriptions
+                        .push(format!("{} {noun} for {container_kind} {name}", added.join(", ")));
                 }
             }
         }
     }
-    if !notes.is_empty() {
+    if !descriptions.is_empty() {
         let mut annotations =
             meta::get(pod, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
         annotations.insert(
             ANNOTATION.to_owned(),
-            json!(format!("LimitRanger plugin set: {}", notes.join("; "))),
+            json!(format!("LimitRanger plugin set: {}", descriptions.join("; "))),
         );
         meta::set(pod, "annotations", annotations);
     }
 }
 
 /// Adds missing entries from `defaults` and returns their sorted names.
-fn fill(container: &mut Value, field: &str, defaults: &Map<String, Value>) -> Vec<String> {
-    let mut own = container
+fn add_missing_defaults(
+    container: &mut Value,
+    field: &str,
+    defaults: &Map<String, Value>,
+) -> Vec<String> {
+    let mut resources = container
         .at(&format!("/resources/{field}"))
         .and_then(Value::as_object)
         .cloned()
         .unwrap_or_default();
-    let mut set: Vec<String> =
-        defaults.keys().filter(|name| !own.contains_key(*name)).cloned().collect();
-    set.sort();
-    for name in &set {
-        own.insert(name.clone(), defaults[name].clone());
+    let mut added: Vec<String> =
+        defaults.keys().filter(|name| !resources.contains_key(*name)).cloned().collect();
+    added.sort();
+    for name in &added {
+        resources.insert(name.clone(), defaults[name].clone());
     }
-    if !set.is_empty() {
-        container["resources"][field] = Value::Object(own);
+    if !added.is_empty() {
+        container["resources"][field] = Value::Object(resources);
     }
-    set
+    added
 }
 
 fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
@@ -160,7 +167,7 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
                 for container in &containers {
                     let requests = amounts(container, "requests");
                     let limits = amounts(container, "limits");
-                    check(limit, "Container", container, &requests, &limits, &mut errors);
+                    check_bounds(limit, "Container", container, &requests, &limits, &mut errors);
                 }
             }
             Some("Pod") => {
@@ -168,35 +175,42 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
                 if let Some(spec) = spec.as_object_mut() {
                     spec.remove("overhead");
                 }
-                check(limit, "Pod", &spec, &pod_requests(&spec), &pod_limits(&spec), &mut errors);
+                check_bounds(
+                    limit,
+                    "Pod",
+                    &spec,
+                    &pod_requests(&spec),
+                    &pod_limits(&spec),
+                    &mut errors,
+                );
             }
             _ => {}
         }
     }
     // Deduplicate identical errors from different containers.
-    let mut seen = HashSet::new();
-    errors.retain(|error| seen.insert(error.clone()));
+    let mut seen_errors = HashSet::new();
+    errors.retain(|error| seen_errors.insert(error.clone()));
     errors
 }
 
-fn check(
+fn check_bounds(
     limit: &Value,
     kind: &str,
-    holder: &Value,
+    object: &Value,
     requests: &Amounts,
     limits: &Amounts,
     errors: &mut Vec<String>,
 ) {
-    let request = |name: &str| written(holder, "requests", name, requests);
-    let most = |name: &str| written(holder, "limits", name, limits);
+    let request = |name: &str| formatted_amount(object, "requests", name, requests);
+    let resource_limit = |name: &str| formatted_amount(object, "limits", name, limits);
     for (name, bound) in entries(limit, "min") {
-        errors.extend(minimum(kind, name, bound, request(name), most(name)));
+        errors.extend(check_min(kind, name, bound, request(name), resource_limit(name)));
     }
     for (name, bound) in entries(limit, "max") {
-        errors.extend(maximum(kind, name, bound, request(name), most(name)));
+        errors.extend(check_max(kind, name, bound, request(name), resource_limit(name)));
     }
     for (name, bound) in entries(limit, "maxLimitRequestRatio") {
-        errors.extend(ratio(kind, name, bound, requests.get(name), limits.get(name)));
+        errors.extend(check_ratio(kind, name, bound, requests.get(name), limits.get(name)));
     }
 }
 
@@ -206,16 +220,16 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     let mut errors = Vec::new();
     for limit in limits(range).filter(|limit| limit["type"] == kind) {
         for (name, bound) in entries(limit, "min") {
-            errors.extend(minimum(
+            errors.extend(check_min(
                 kind,
                 name,
                 bound,
-                written(&claim["spec"], "requests", name, &requests),
+                formatted_amount(&claim["spec"], "requests", name, &requests),
                 None,
             ));
         }
         for (name, bound) in entries(limit, "max") {
-            let (text, bound) = parse(bound);
+            let (text, bound) = parse_bound(bound);
             match requests.get(name) {
                 None => errors.push(format!(
                     "maximum {name} usage per {kind} is {text}.  No request is specified"
@@ -234,30 +248,31 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
 }
 
 /// A requested quantity as it is written in the object.
-fn request_text(holder: &Value, name: &str, amount: Quantity) -> String {
-    holder["resources"]["requests"][name].as_str().map_or_else(|| amount.to_string(), str::to_owned)
+fn request_text(object: &Value, name: &str, amount: Quantity) -> String {
+    object["resources"]["requests"][name].as_str().map_or_else(|| amount.to_string(), str::to_owned)
 }
 
-fn parse(bound: &Value) -> (String, Quantity) {
+fn parse_bound(bound: &Value) -> (String, Quantity) {
     let text = bound.as_str().map_or_else(|| bound.to_string(), str::to_owned);
     let quantity = text.parse().unwrap_or_default();
     (text, quantity)
 }
 
 /// A request or limit of a container, pod or PVC, keeping its binary or decimal format.
-fn written(holder: &Value, field: &str, name: &str, all: &Amounts) -> Option<Amount> {
-    all.get(name)
-        .map(|quantity| Amount { quantity: *quantity, binary: is_binary(holder, field, name) })
+fn formatted_amount(object: &Value, field: &str, name: &str, amounts: &Amounts) -> Option<Amount> {
+    amounts
+        .get(name)
+        .map(|quantity| Amount { quantity: *quantity, binary: is_binary(object, field, name) })
 }
 
-fn minimum(
+fn check_min(
     kind: &str,
     name: &str,
     bound: &Value,
     request: Option<Amount>,
     limit: Option<Amount>,
 ) -> Option<String> {
-    let (text, bound) = parse(bound);
+    let (text, bound) = parse_bound(bound);
     let rule = format!("minimum {name} usage per {kind} is {text}");
     match (request, limit) {
         (None, _) => Some(format!("{rule}.  No request is specified")),
@@ -269,14 +284,14 @@ fn minimum(
     }
 }
 
-fn maximum(
+fn check_max(
     kind: &str,
     name: &str,
     bound: &Value,
     request: Option<Amount>,
     limit: Option<Amount>,
 ) -> Option<String> {
-    let (text, bound) = parse(bound);
+    let (text, bound) = parse_bound(bound);
     let rule = format!("maximum {name} usage per {kind} is {text}");
     match (request, limit) {
         (_, None) => Some(format!("{rule}.  No limit is specified")),
@@ -288,15 +303,15 @@ fn maximum(
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a ratio is told to six places")]
-fn ratio(
+#[expect(clippy::cast_precision_loss, reason = "a ratio is printed with six decimals")]
+fn check_ratio(
     kind: &str,
     name: &str,
     bound: &Value,
     request: Option<&Quantity>,
     limit: Option<&Quantity>,
 ) -> Option<String> {
-    let (text, bound) = parse(bound);
+    let (text, bound) = parse_bound(bound);
     let rule = format!("{name} max limit to request ratio per {kind} is {text}");
     let Some(request) = request.filter(|request| !request.is_zero()) else {
         return Some(format!("{rule}, but no request is specified or request is 0"));
@@ -355,17 +370,17 @@ mod tests {
     #[tokio::test]
     async fn pod_level_requests_include_defaulted_container_requests() {
         let handle = testing::server().await;
-        let named = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
+        let object_with = |spec: Value| json!({"metadata": {"name": "default"}, "spec": spec});
         let limits = json!([{"type": "Container", "defaultRequest": {"memory": "200Mi"}}]);
         let requested = json!({
             "containers": [{"name": "c", "image": "i"}],
             "resources": {"limits": {"cpu": "1"}},
         });
-        let mut answer = Value::Null;
+        let mut last_created = Value::Null;
         for (plural, object) in [
             ("serviceaccounts", json!({"metadata": {"name": "default"}})),
-            ("limitranges", named(json!({"limits": limits}))),
-            ("pods", named(requested)),
+            ("limitranges", object_with(json!({"limits": limits}))),
+            ("pods", object_with(requested)),
         ] {
             let path = format!("/api/v1/namespaces/default/{plural}");
             let (code, created) =
@@ -374,14 +389,22 @@ mod tests {
             // Admission reads from the cache; a GET at this resourceVersion waits for it to catch
             // up.
             let version = created["metadata"]["resourceVersion"].as_str().unwrap_or_default();
-            let seen = format!("{path}/default?resourceVersion={version}");
-            let (code, _) =
-                testing::call(&handle, &UserInfo::apiserver(), Method::GET, &seen, &Value::Null)
-                    .await;
+            let seen_errors = format!("{path}/default?resourceVersion={version}");
+            let (code, _) = testing::call(
+                &handle,
+                &UserInfo::apiserver(),
+                Method::GET,
+                &seen_errors,
+                &Value::Null,
+            )
+            .await;
             assert_eq!(code, 200);
-            answer = created;
+            last_created = created;
         }
-        assert_eq!(answer["spec"]["resources"]["requests"], json!({"cpu": "1", "memory": "200Mi"}));
+        assert_eq!(
+            last_created["spec"]["resources"]["requests"],
+            json!({"cpu": "1", "memory": "200Mi"})
+        );
     }
 
     #[test]
@@ -390,7 +413,7 @@ mod tests {
             range(json!({"type": kind, (field): {"cpu": bound}}))
         };
         let explicit = pod(json!({"cpu": "100m"}), json!({"cpu": "1"}));
-        let none = pod(json!({}), json!({}));
+        let unspecified = pod(json!({}), json!({}));
         for (range, pod, expected) in [
             (cpu("Container", "min", "50m"), &explicit, None),
             (
@@ -400,7 +423,7 @@ mod tests {
             ),
             (
                 cpu("Container", "min", "50m"),
-                &none,
+                &unspecified,
                 Some("minimum cpu usage per Container is 50m.  No request is specified"),
             ),
             (
@@ -415,7 +438,7 @@ mod tests {
             ),
             (
                 cpu("Container", "max", "2"),
-                &none,
+                &unspecified,
                 Some("maximum cpu usage per Container is 2.  No limit is specified"),
             ),
             (
@@ -433,9 +456,9 @@ mod tests {
                 expected.map(str::to_owned).into_iter().collect::<Vec<_>>()
             );
         }
-        let two = json!({"spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
+        let two_containers = json!({"spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
         assert_eq!(
-            check_pod(&two, &cpu("Container", "max", "2")),
+            check_pod(&two_containers, &cpu("Container", "max", "2")),
             ["maximum cpu usage per Container is 2.  No limit is specified"]
         );
         let claim = json!({"spec": {"resources": {"requests": {"storage": "2Gi"}}}});
@@ -448,18 +471,18 @@ mod tests {
 
     #[test]
     fn error_keeps_quantity_format_of_the_object() {
-        let refused = |kind: &str, bound: &str, limit: &str| {
+        let errors_for = |kind: &str, bound: &str, limit: &str| {
             check_pod(
                 &pod(json!({}), json!({"memory": limit})),
                 &range(json!({"type": kind, "max": {"memory": bound}})),
             )
         };
         assert_eq!(
-            refused("Container", "500M", "1Gi"),
+            errors_for("Container", "500M", "1Gi"),
             ["maximum memory usage per Container is 500M, but limit is 1Gi"]
         );
         assert_eq!(
-            refused("Pod", "1Gi", "2G"),
+            errors_for("Pod", "1Gi", "2G"),
             ["maximum memory usage per Pod is 1Gi, but limit is 2G"]
         );
     }

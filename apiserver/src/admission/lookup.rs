@@ -19,7 +19,7 @@ pub async fn find(
 ) -> Result<Option<Value>, Status> {
     Ok(find_encoded(storage, key, namespace, name)
         .await?
-        .map(|found| found.encoded.value_without_owners()))
+        .map(|object| object.encoded.value_without_owners()))
 }
 
 /// Like [`find`], without decoding the object.
@@ -34,7 +34,7 @@ pub async fn find_encoded(
         return Ok(Some(cached));
     }
     match storage.get(resource, namespace, name).await {
-        Ok(found) => Ok(Some(found)),
+        Ok(object) => Ok(Some(object)),
         Err(status) if status.code == 404 => Ok(None),
         Err(status) => Err(status),
     }
@@ -53,6 +53,7 @@ pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value>
 
 /// All objects of a small collection, sorted by name. They are decoded once and shared between
 /// requests.
+#[deprecated(note = "all_decoded=>list_decoded")]
 pub fn all_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
     let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()

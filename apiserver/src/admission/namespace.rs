@@ -24,6 +24,7 @@ const TERMINATING_PREFIX: &str = "/registry/kontiki.io/ending-namespaces/";
 
 /// Creates the marker key in the transaction that starts a namespace's deletion.
 #[must_use]
+#[deprecated(note = "end=>start_termination")]
 pub fn end(namespace: &Value) -> KeyClaims {
     let key = format!("{TERMINATING_PREFIX}{}", meta::uid(namespace));
     let claim = Claim { key, value: meta::name(namespace).to_owned().into(), conflict_error: None };
@@ -73,13 +74,13 @@ impl Plugin for NamespaceLifecycle {
             };
         }
         match lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await? {
-            None => Err(missing(request)),
-            Some(namespace) if namespace.header.is_deleting => Err(ending(request)),
+            None => Err(not_found_error(request)),
+            Some(namespace) if namespace.header.is_deleting => Err(terminating_error(request)),
             Some(namespace) => {
-                let ending = [TERMINATING_PREFIX, namespace.uid()].concat();
+                let marker_key = [TERMINATING_PREFIX, namespace.uid()].concat();
                 request.require([
                     Condition::Present(namespace.key.to_string()),
-                    Condition::Absent(ending),
+                    Condition::Absent(marker_key),
                 ]);
                 Ok(())
             }
@@ -89,29 +90,30 @@ impl Plugin for NamespaceLifecycle {
 
 /// The error for an admitted create whose namespace started terminating or was removed before the
 /// commit.
+#[deprecated(note = "ended=>precondition_error")]
 pub async fn ended(context: &Context, request: &Request<'_>) -> Status {
     // This server's cache may be stale.
     if let Err(status) = context.storage.catch_up().await {
         return status;
     }
     match lookup::find_encoded(&context.storage, &NAMESPACES, "", request.namespace).await {
-        Ok(Some(namespace)) if namespace.header.is_deleting => ending(request),
-        Ok(_) => missing(request),
+        Ok(Some(namespace)) if namespace.header.is_deleting => terminating_error(request),
+        Ok(_) => not_found_error(request),
         Err(status) => status,
     }
 }
 
-fn missing(request: &Request<'_>) -> Status {
+fn not_found_error(request: &Request<'_>) -> Status {
     Status::not_found("", "namespaces", request.namespace)
 }
 
-fn ending(request: &Request<'_>) -> Status {
+fn terminating_error(request: &Request<'_>) -> Status {
     let namespace = request.namespace;
-    let why = format!(
+    let reason = format!(
         "unable to create new content in namespace {namespace} because it is being terminated"
     );
     let message = format!("namespace {namespace} is being terminated");
-    request.forbidden(why).with_cause("NamespaceTerminating", message, "metadata.namespace")
+    request.forbidden(reason).with_cause("NamespaceTerminating", message, "metadata.namespace")
 }
 
 #[cfg(test)]
@@ -144,7 +146,7 @@ mod tests {
         testing::call(&handle, &user, Method::DELETE, "/api/v1/namespaces/a", &json!(null)).await;
         let (code, body) = testing::eventually(async || {
             let object = json!({"metadata": {"generateName": "y-"}});
-            let answer = testing::call(
+            let response = testing::call(
                 &handle,
                 &user,
                 Method::POST,
@@ -152,7 +154,7 @@ mod tests {
                 &object,
             )
             .await;
-            (answer.0 == StatusCode::FORBIDDEN).then_some(answer)
+            (response.0 == StatusCode::FORBIDDEN).then_some(response)
         })
         .await;
         assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
@@ -187,30 +189,37 @@ mod tests {
             let namespace = json!({"metadata": {"name": name}});
             testing::call(&handle, &user, Method::POST, "/api/v1/namespaces", &namespace).await;
         }
-        // `meanwhile` changes the namespace through another server, between the object's admission
-        // and its write.
-        let create = async |namespace: &str,
-                            name: &str,
-                            meanwhile: Vec<(Method, &'static str, Value)>| {
-            let other = other.clone();
-            let path = format!("/api/v1/namespaces/{namespace}");
-            let maps = format!("{path}/configmaps");
-            kv.before_txn(&format!("/registry/configmaps/{namespace}/{name}"), async move {
-                for (method, part, body) in meanwhile {
-                    let (code, body) = testing::call(
-                        &other,
-                        &UserInfo::apiserver(),
-                        method,
-                        &format!("{path}{part}"),
-                        &body,
-                    )
-                    .await;
-                    assert_eq!(code, StatusCode::OK, "{body}");
-                }
-            });
-            testing::call(&handle, &user, Method::POST, &maps, &json!({"metadata": {"name": name}}))
+        // `concurrent_requests` changes the namespace through another server, between the object's
+        // admission and its write.
+        let create =
+            async |namespace: &str,
+                   name: &str,
+                   concurrent_requests: Vec<(Method, &'static str, Value)>| {
+                let other = other.clone();
+                let path = format!("/api/v1/namespaces/{namespace}");
+                let maps = format!("{path}/configmaps");
+                kv.before_txn(&format!("/registry/configmaps/{namespace}/{name}"), async move {
+                    for (method, suffix, body) in concurrent_requests {
+                        let (code, body) = testing::call(
+                            &other,
+                            &UserInfo::apiserver(),
+                            method,
+                            &format!("{path}{suffix}"),
+                            &body,
+                        )
+                        .await;
+                        assert_eq!(code, StatusCode::OK, "{body}");
+                    }
+                });
+                testing::call(
+                    &handle,
+                    &user,
+                    Method::POST,
+                    &maps,
+                    &json!({"metadata": {"name": name}}),
+                )
                 .await
-        };
+            };
         let labels = || (Method::PATCH, "", json!({"metadata": {"labels": {"l": "1"}}}));
         let deletion = || (Method::DELETE, "", Value::Null);
         assert_eq!(
@@ -241,7 +250,7 @@ mod tests {
     async fn custom_resource_named_like_access_review_requires_namespace() {
         let handle = testing::server().await;
         let user = UserInfo::apiserver();
-        let definition = json!({
+        let crd = json!({
             "apiVersion": "apiextensions.k8s.io/v1",
             "kind": "CustomResourceDefinition",
             "metadata": {"name": "localsubjectaccessreviews.example.com"},
@@ -258,7 +267,7 @@ mod tests {
             },
         });
         let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-        let (code, body) = testing::call(&handle, &user, Method::POST, path, &definition).await;
+        let (code, body) = testing::call(&handle, &user, Method::POST, path, &crd).await;
         assert_eq!(code, StatusCode::CREATED, "{body}");
         let path = "/apis/example.com/v1/namespaces/nowhere/localsubjectaccessreviews";
         let is_served = async || {

@@ -56,12 +56,12 @@ mod tests {
 
     #[test]
     fn not_ready_taint_is_added_if_existing_taint_has_another_effect() {
-        let weak = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
-        let mut node = json!({"spec": {"taints": [weak]}});
+        let soft_taint = json!({"key": NOT_READY, "effect": "PreferNoSchedule"});
+        let mut node = json!({"spec": {"taints": [soft_taint]}});
         taint(&mut node);
         assert_eq!(
             node["spec"]["taints"],
-            json!([weak, {"key": NOT_READY, "effect": "NoSchedule"}])
+            json!([soft_taint, {"key": NOT_READY, "effect": "NoSchedule"}])
         );
     }
 }

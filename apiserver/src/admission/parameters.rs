@@ -58,21 +58,21 @@ impl Plugin for ParameterGrants {
         }
         let is_policy =
             request.is(&VALIDATING_ADMISSION_POLICIES) || request.is(&MUTATING_ADMISSION_POLICIES);
-        let refusal = if is_policy {
+        let denial = if is_policy {
             authorize_policy(context, request.user, &object["spec"], &old["spec"]).await?
         } else {
             authorize_binding(context, request, &object["spec"], &old["spec"]).await?
         };
         let field = if is_policy { "spec.paramKind" } else { "spec.paramRef" };
-        match refusal {
+        match denial {
             None => Ok(()),
-            Some(why) => {
+            Some(message) => {
                 let key = &request.resource.key;
                 Err(Status::invalid(
                     key.group,
                     key.kind,
                     request.name,
-                    &[FieldError::forbidden(field, why)],
+                    &[FieldError::forbidden(field, message)],
                 ))
             }
         }
@@ -90,15 +90,15 @@ async fn authorize_policy(
     if kind.is_null() || *kind == old["paramKind"] {
         return Ok(None);
     }
-    let (parameters, _) = parameters(context, kind);
-    let wanted =
+    let parameters = resolve_param_kind(context, kind).attributes;
+    let attributes =
         Attributes { verb: "get".into(), name: "*".into(), namespace: "*".into(), ..parameters };
-    let is_allowed = context.access.decide(user, &wanted).await?.is_allowed();
+    let is_allowed = context.access.decide(user, &attributes).await?.is_allowed();
     Ok((!is_allowed).then(|| {
         format!(
             "user {} must have \"get\" permission on all objects of the referenced paramKind \
              (kind={}, apiVersion={})",
-            shown(user),
+            format_user(user),
             text(kind, "/kind"),
             text(kind, "/apiVersion")
         )
@@ -123,30 +123,33 @@ async fn authorize_binding(
         if is_validating { &VALIDATING_ADMISSION_POLICIES } else { &MUTATING_ADMISSION_POLICIES };
     let policy = lookup::find(&context.storage, policies, "", name).await.ok().flatten();
     let kind = policy.as_ref().map_or(&Value::Null, |policy| &policy["spec"]["paramKind"]);
-    let (parameters, problem) =
-        if kind.is_null() { (everything(), None) } else { parameters(context, kind) };
+    let ParamResource { attributes: parameters, failed_step } = if kind.is_null() {
+        ParamResource { attributes: wildcard_attributes(), failed_step: None }
+    } else {
+        resolve_param_kind(context, kind)
+    };
     let verb = if text(reference, "/name").is_empty() { "list" } else { "get" };
     let object = text(reference, "/name").to_owned();
     let namespace = text(reference, "/namespace").to_owned();
-    let wanted = Attributes { verb: verb.into(), name: object, namespace, ..parameters };
-    if context.access.decide(request.user, &wanted).await?.is_allowed() {
+    let attributes = Attributes { verb: verb.into(), name: object, namespace, ..parameters };
+    if context.access.decide(request.user, &attributes).await?.is_allowed() {
         return Ok(None);
     }
-    let user = shown(request.user);
-    let unknown = match problem {
+    let user = format_user(request.user);
+    let lookup_error = match failed_step {
         _ if policy.is_none() => Some(format!("unable to get policy {name}")),
-        problem => problem.map(|problem| {
+        step => step.map(|step| {
             format!(
-                "unable to {problem} paramKind &{{{} {}}}",
+                "unable to {step} paramKind &{{{} {}}}",
                 text(kind, "/apiVersion"),
                 text(kind, "/kind")
             )
         }),
     };
-    Ok(Some(match unknown {
-        Some(unknown) => format!(
-            "{unknown} to determine minimum required permissions and user {user} does not have \
-             \"{verb}\" permission for all groups, versions and resources"
+    Ok(Some(match lookup_error {
+        Some(lookup_error) => format!(
+            "{lookup_error} to determine minimum required permissions and user {user} does not \
+             have \"{verb}\" permission for all groups, versions and resources"
         ),
         None if is_validating => format!(
             "user {user} does not have \"{verb}\" permission on the object referenced by paramRef"
@@ -159,7 +162,7 @@ async fn authorize_binding(
     }))
 }
 
-fn everything() -> Attributes {
+fn wildcard_attributes() -> Attributes {
     Attributes {
         group: "*".into(),
         version: "*".into(),
@@ -168,29 +171,35 @@ fn everything() -> Attributes {
     }
 }
 
-/// Resolves a `paramKind` to a resource. On failure, returns wildcards and the step that failed:
-/// `parse` or `resolve`.
-fn parameters(context: &Context, kind: &Value) -> (Attributes, Option<&'static str>) {
+/// The resource that a `paramKind` refers to.
+struct ParamResource {
+    /// Has wildcards in place of what could not be resolved.
+    attributes: Attributes,
+    /// `parse` or `resolve`, as named in the error message.
+    failed_step: Option<&'static str>,
+}
+
+fn resolve_param_kind(context: &Context, kind: &Value) -> ParamResource {
     let api_version = text(kind, "/apiVersion");
     let kind = text(kind, "/kind");
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     if version.contains('/') {
-        return (everything(), Some("parse"));
+        return ParamResource { attributes: wildcard_attributes(), failed_step: Some("parse") };
     }
-    let found = registry::find_kind(api_version, kind)
+    let resolved = registry::find_kind(api_version, kind)
         .or_else(|| context.storage.caches.custom.find_kind(api_version, kind));
-    let resource = found.map_or("*", |resource| resource.key.plural).to_owned();
+    let resource = resolved.map_or("*", |resource| resource.key.plural).to_owned();
     let attributes = Attributes {
         group: group.into(),
         version: version.into(),
         resource,
         ..Attributes::default()
     };
-    (attributes, if found.is_none() { Some("resolve") } else { None })
+    ParamResource { attributes, failed_step: resolved.is_none().then_some("resolve") }
 }
 
 /// Formats a user like Go's `%v`.
-fn shown(user: &UserInfo) -> String {
+fn format_user(user: &UserInfo) -> String {
     let extra: Vec<String> =
         user.extra.iter().map(|(name, values)| format!("{name}:[{}]", values.join(" "))).collect();
     format!("&{{{} {} [{}] map[{}]}}", user.name, user.uid, user.groups.join(" "), extra.join(" "))
@@ -251,7 +260,7 @@ mod tests {
                 },
             })
         };
-        let bound = |policy: &str, reference: Value| {
+        let binding_for = |policy: &str, reference: Value| {
             json!({
                 "metadata": {"generateName": "b-"},
                 "spec": {
@@ -262,20 +271,25 @@ mod tests {
             })
         };
         let ann = UserInfo::authenticated("ann", [""; 0]);
-        let made = format!("{policies}/validatingadmissionpolicies");
-        assert_eq!(post(&ann, &made, policy("maps", "ConfigMap")).await.0, 201);
-        let (code, message) = post(&ann, &made, policy("secrets", "Secret")).await;
-        let why = "must have \"get\" permission on all objects of the referenced paramKind \
+        let policies_path = format!("{policies}/validatingadmissionpolicies");
+        assert_eq!(post(&ann, &policies_path, policy("maps", "ConfigMap")).await.0, 201);
+        let (code, message) = post(&ann, &policies_path, policy("secrets", "Secret")).await;
+        let reason = "must have \"get\" permission on all objects of the referenced paramKind \
                    (kind=Secret, apiVersion=v1)";
-        assert!(code == 422 && message.ends_with(why), "{code} {message}");
-        assert_eq!(post(&master, &made, policy("secrets", "Secret")).await.0, 201);
+        assert!(code == 422 && message.ends_with(reason), "{code} {message}");
+        assert_eq!(post(&master, &policies_path, policy("secrets", "Secret")).await.0, 201);
         let bindings = format!("{policies}/validatingadmissionpolicybindings");
-        let one = json!({"name": "x", "namespace": "default", "parameterNotFoundAction": "Allow"});
-        let all = json!({"selector": {}, "parameterNotFoundAction": "Allow"});
-        for (policy, reference, expected) in
-            [("maps", &one, 201), ("maps", &all, 422), ("secrets", &one, 422), ("none", &one, 422)]
-        {
-            let (code, message) = post(&ann, &bindings, bound(policy, reference.clone())).await;
+        let by_name =
+            json!({"name": "x", "namespace": "default", "parameterNotFoundAction": "Allow"});
+        let by_selector = json!({"selector": {}, "parameterNotFoundAction": "Allow"});
+        for (policy, reference, expected) in [
+            ("maps", &by_name, 201),
+            ("maps", &by_selector, 422),
+            ("secrets", &by_name, 422),
+            ("none", &by_name, 422),
+        ] {
+            let (code, message) =
+                post(&ann, &bindings, binding_for(policy, reference.clone())).await;
             assert_eq!(code, expected, "{policy}: {message}");
         }
     }

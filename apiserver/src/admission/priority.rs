@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{Context, Operation, Plugin, Request, lookup};
 
-const PREEMPT: &str = "PreemptLowerPriority";
+const DEFAULT_PREEMPTION_POLICY: &str = "PreemptLowerPriority";
 
 pub struct Priority;
 
@@ -25,8 +25,8 @@ impl Plugin for Priority {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        let write = matches!(request.operation, Operation::Create | Operation::Update);
-        write && request.is(&PODS)
+        let is_write = matches!(request.operation, Operation::Create | Operation::Update);
+        is_write && request.is(&PODS)
             || request.operation != Operation::Connect && request.is(&PRIORITY_CLASSES)
     }
 
@@ -48,22 +48,22 @@ impl Plugin for Priority {
             return Ok(());
         }
         if request.operation == Operation::Update {
-            keep(object, old);
+            preserve_priority(object, old);
             return Ok(());
         }
         let name = text(object, "/spec/priorityClassName").to_owned();
         let class = if name.is_empty() {
             global_default(&lookup::all_decoded(&context.storage, &PRIORITY_CLASSES))
         } else {
-            let missing =
+            let not_found =
                 || request.forbidden(format!("no PriorityClass with name {name} was found"));
             Some(Arc::new(
                 lookup::find(&context.storage, &PRIORITY_CLASSES, "", &name)
                     .await?
-                    .ok_or_else(missing)?,
+                    .ok_or_else(not_found)?,
             ))
         };
-        prioritize(object, class.as_deref()).map_err(|why| request.forbidden(why))
+        set_priority(object, class.as_deref()).map_err(|error| request.forbidden(error.to_string()))
     }
 
     async fn validate(
@@ -85,10 +85,10 @@ impl Plugin for Priority {
                     || meta::name(&other) != meta::name(object) =>
             {
                 let name = meta::name(&other);
-                let why = format!(
+                let message = format!(
                     "PriorityClass {name} is already marked as default. Only one default can exist"
                 );
-                Err(request.forbidden(why))
+                Err(request.forbidden(message))
             }
             _ => Ok(()),
         }
@@ -102,37 +102,56 @@ fn global_default(classes: &[Arc<Value>]) -> Option<Arc<Value>> {
 }
 
 /// Preserves `priority` and `preemptionPolicy` if an update omits them.
-fn keep(pod: &mut Value, old: &Value) {
+fn preserve_priority(pod: &mut Value, old: &Value) {
     for field in ["priority", "preemptionPolicy"] {
-        let known = old["spec"].get(field).filter(|value| !value.is_null());
-        if let Some(known) = known.filter(|_| pod["spec"].get(field).is_none_or(Value::is_null)) {
-            pod["spec"][field] = known.clone();
+        let old_value = old["spec"].get(field).filter(|value| !value.is_null());
+        if let Some(old_value) =
+            old_value.filter(|_| pod["spec"].get(field).is_none_or(Value::is_null))
+        {
+            pod["spec"][field] = old_value.clone();
         }
     }
 }
 
-fn prioritize(pod: &mut Value, class: Option<&Value>) -> Result<(), String> {
+/// A field of the pod differs from its PriorityClass's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ClassConflict {
+    #[error(
+        "the integer value of priority ({requested}) must not be provided in pod spec; priority \
+         admission controller computed {computed} from the given PriorityClass name"
+    )]
+    Priority { requested: i64, computed: i64 },
+    #[error(
+        "the string value of PreemptionPolicy ({requested}) must not be provided in pod spec; \
+         priority admission controller computed {computed} from the given PriorityClass name"
+    )]
+    PreemptionPolicy { requested: String, computed: String },
+}
+
+fn set_priority(pod: &mut Value, class: Option<&Value>) -> Result<(), ClassConflict> {
     let spec = &mut pod["spec"];
     let priority = class.and_then(|class| class["value"].as_i64()).unwrap_or(0);
-    if let Some(own) = spec.get("priority").and_then(Value::as_i64).filter(|own| *own != priority) {
-        return Err(format!(
-            "the integer value of priority ({own}) must not be provided in pod spec; priority \
-             admission controller computed {priority} from the given PriorityClass name"
-        ));
+    if let Some(requested) =
+        spec.get("priority").and_then(Value::as_i64).filter(|requested| *requested != priority)
+    {
+        return Err(ClassConflict::Priority { requested, computed: priority });
     }
     if let Some(class) = class {
         spec["priorityClassName"] = json!(meta::name(class));
     }
     spec["priority"] = json!(priority);
-    let policy =
-        class.map_or(PREEMPT, |class| class["preemptionPolicy"].as_str().unwrap_or(PREEMPT));
-    if let Some(own) =
-        spec.get("preemptionPolicy").and_then(Value::as_str).filter(|own| *own != policy)
+    let policy = class.map_or(DEFAULT_PREEMPTION_POLICY, |class| {
+        class["preemptionPolicy"].as_str().unwrap_or(DEFAULT_PREEMPTION_POLICY)
+    });
+    if let Some(requested) = spec
+        .get("preemptionPolicy")
+        .and_then(Value::as_str)
+        .filter(|requested| *requested != policy)
     {
-        return Err(format!(
-            "the string value of PreemptionPolicy ({own}) must not be provided in pod spec; \
-             priority admission controller computed {policy} from the given PriorityClass name"
-        ));
+        return Err(ClassConflict::PreemptionPolicy {
+            requested: requested.to_owned(),
+            computed: policy.to_owned(),
+        });
     }
     spec["preemptionPolicy"] = json!(policy);
     Ok(())
@@ -147,19 +166,20 @@ mod tests {
         let class =
             json!({"metadata": {"name": "high"}, "value": 1000, "preemptionPolicy": "Never"});
         let mut pod = json!({"spec": {}});
-        assert_eq!(prioritize(&mut pod, Some(&class)), Ok(()));
+        assert_eq!(set_priority(&mut pod, Some(&class)), Ok(()));
         assert_eq!(
             pod["spec"],
             json!({"priorityClassName": "high", "priority": 1000, "preemptionPolicy": "Never"})
         );
-        let mut own = json!({"spec": {"priority": 7}});
+        let mut conflicting = json!({"spec": {"priority": 7}});
         assert!(
-            prioritize(&mut own, Some(&class))
+            set_priority(&mut conflicting, Some(&class))
                 .unwrap_err()
+                .to_string()
                 .contains("computed 1000 from the given PriorityClass name")
         );
         let mut plain = json!({"spec": {}});
-        assert_eq!(prioritize(&mut plain, None), Ok(()));
+        assert_eq!(set_priority(&mut plain, None), Ok(()));
         assert_eq!(
             plain["spec"],
             json!({"priority": 0, "preemptionPolicy": "PreemptLowerPriority"})
@@ -175,12 +195,12 @@ mod tests {
                 "globalDefault": default,
             })
         };
-        let found = global_default(
+        let selected = global_default(
             &[class("a", 5, true), class("b", 3, true), class("c", 1, false)].map(Arc::new),
         );
-        assert_eq!(found.map(|class| meta::name(&class).to_owned()).as_deref(), Some("b"));
+        assert_eq!(selected.map(|class| meta::name(&class).to_owned()).as_deref(), Some("b"));
         let mut pod = json!({"spec": {}});
-        keep(&mut pod, &json!({"spec": {"priority": 3, "preemptionPolicy": "Never"}}));
+        preserve_priority(&mut pod, &json!({"spec": {"priority": 3, "preemptionPolicy": "Never"}}));
         assert_eq!(pod["spec"], json!({"priority": 3, "preemptionPolicy": "Never"}));
     }
 
@@ -194,9 +214,9 @@ mod tests {
         let path = format!("{classes}/system-node-critical");
         let (code, body) =
             crate::testing::call(&handle, &user, http::Method::DELETE, &path, &json!(null)).await;
-        let why = "priorityclasses.scheduling.k8s.io \"system-node-critical\" is forbidden: this \
-                   is a system priority class and cannot be deleted";
-        assert_eq!((code.as_u16(), &body["message"]), (403, &json!(why)));
+        let message = "priorityclasses.scheduling.k8s.io \"system-node-critical\" is forbidden: \
+                       this is a system priority class and cannot be deleted";
+        assert_eq!((code.as_u16(), &body["message"]), (403, &json!(message)));
         let (code, body) =
             crate::testing::call(&handle, &user, http::Method::DELETE, classes, &json!(null)).await;
         assert_eq!(code, 200, "deletecollection is allowed: {body}");

@@ -12,66 +12,73 @@ use serde_json::Value;
 
 /// Reinvocation state of one admission attempt.
 #[derive(Debug, Default)]
-pub struct Rounds {
-    is_second: bool,
-    is_changed: bool,
-    hooks: BTreeMap<&'static str, Hooks>,
+pub struct ReinvocationContext {
+    is_second_round: bool,
+    object_changed: bool,
+    plugins: BTreeMap<&'static str, ReinvocationState>,
 }
 
 /// Reinvocation state of one plugin's webhooks or policies.
 #[derive(Debug, Default)]
-pub struct Hooks {
+pub struct ReinvocationState {
     /// 0 for the first round, 1 for reinvocation.
     pub round: usize,
-    is_changed: bool,
+    object_changed: bool,
     /// `IfNeeded` hooks that have been invoked since the object last changed.
-    waiting: HashSet<String>,
+    previously_invoked: HashSet<String>,
     /// `IfNeeded` hooks to reinvoke, because the object changed after they ran.
-    due: HashSet<String>,
-    /// The plugin's output, saved to detect later changes if `waiting` is not empty.
-    left: Option<Value>,
+    to_reinvoke: HashSet<String>,
+    /// The plugin's output, saved to detect later changes if `previously_invoked` is not empty.
+    last_output: Option<Value>,
 }
 
-impl Hooks {
+impl ReinvocationState {
     /// Whether the named hook runs in this round.
     pub fn should_invoke(&self, name: &str) -> bool {
-        self.round == 0 || self.due.contains(name)
+        self.round == 0 || self.to_reinvoke.contains(name)
     }
 
     /// Records that a hook changed the object.
+    #[deprecated(note = "changed=>record_change")]
     pub fn changed(&mut self) {
-        self.is_changed = true;
-        self.due.extend(self.waiting.drain());
+        self.object_changed = true;
+        self.to_reinvoke.extend(self.previously_invoked.drain());
     }
 
     /// Registers a hook for reinvocation if the object changes later.
+    #[deprecated(note = "wait=>add_reinvocable")]
     pub fn wait(&mut self, name: String) {
-        self.waiting.insert(name);
+        self.previously_invoked.insert(name);
     }
 }
 
-impl Rounds {
+impl ReinvocationContext {
     /// Starts the second round if one is needed, and returns whether it did.
     pub fn start_second_round(&mut self) -> bool {
-        let goes_on = self.is_changed && !self.is_second;
-        self.is_second = goes_on;
-        goes_on
+        let should_reinvoke = self.object_changed && !self.is_second_round;
+        self.is_second_round = should_reinvoke;
+        should_reinvoke
     }
 
     /// Takes a plugin's state before it runs, accounting for changes made by other plugins.
-    pub fn begin(&mut self, plugin: &'static str, object: &Value) -> Hooks {
-        let mut hooks = self.hooks.remove(plugin).unwrap_or_default();
-        hooks.round = usize::from(self.is_second);
-        if hooks.left.take().is_some_and(|left| left != *object) {
-            hooks.due.extend(hooks.waiting.drain());
+    pub fn take_state(&mut self, plugin: &'static str, object: &Value) -> ReinvocationState {
+        let mut state = self.plugins.remove(plugin).unwrap_or_default();
+        state.round = usize::from(self.is_second_round);
+        if state.last_output.take().is_some_and(|last_output| last_output != *object) {
+            state.to_reinvoke.extend(state.previously_invoked.drain());
         }
-        hooks
+        state
     }
 
     /// Stores a plugin's state after it has run.
-    pub fn end(&mut self, plugin: &'static str, mut hooks: Hooks, object: &Value) {
-        self.is_changed |= hooks.is_changed;
-        hooks.left = (!hooks.waiting.is_empty()).then(|| object.clone());
-        self.hooks.insert(plugin, hooks);
+    pub fn store_state(
+        &mut self,
+        plugin: &'static str,
+        mut state: ReinvocationState,
+        object: &Value,
+    ) {
+        self.object_changed |= state.object_changed;
+        state.last_output = (!state.previously_invoked.is_empty()).then(|| object.clone());
+        self.plugins.insert(plugin, state);
     }
 }

@@ -20,11 +20,11 @@ use kontiki_api::{
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use self::charges::{Charge, ChargeQueue, Refusal};
+use self::charges::{Charge, ChargeQueue, Rejection};
 use super::{Context, Operation, Plugin, Request, lookup};
 
 /// Groups and plurals of the resources that are exempt from quota.
-const FREE: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
+const EXEMPT_RESOURCES: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 
 pub struct ResourceQuota {
     limited: Vec<Limited>,
@@ -40,7 +40,7 @@ impl Plugin for ResourceQuota {
     fn handles(&self, request: &Request<'_>) -> bool {
         let key = &request.resource.key;
         if !key.namespaced
-            || FREE.contains(&(key.group, key.plural))
+            || EXEMPT_RESOURCES.contains(&(key.group, key.plural))
             || !request.resource.is_stored()
         {
             return false;
@@ -63,9 +63,9 @@ impl Plugin for ResourceQuota {
         object: &Value,
         old: &Value,
     ) -> Result<(), Status> {
-        let is_bounded = !self.limited.is_empty()
+        let has_quotas = !self.limited.is_empty()
             || !lookup::list(&context.storage, &RESOURCE_QUOTAS, request.namespace).is_empty();
-        if !is_bounded || !is_worth_counting(request, object, old) {
+        if !has_quotas || !can_increase_usage(request, object, old) {
             return Ok(());
         }
         let key = request.resource.key;
@@ -76,16 +76,16 @@ impl Plugin for ResourceQuota {
         let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
         self.check_covered(context, request, &Change { evaluator, object, old, is_status: false })
             .await?;
-        let line = self.queue(request.namespace);
+        let queue = self.queue(request.namespace);
         let object = object.clone();
         let old = old.clone();
         let is_status = request.subresource == "status";
         let charge = Charge { key, object, old, extended, is_status, dry_run: request.dry_run };
-        let verdict = line.submit(&context.storage, request.namespace, charge).await;
-        self.forget(request.namespace);
-        verdict.map_err(|refusal| match refusal {
-            Refusal::Exceeds(why) => request.forbidden(why),
-            Refusal::Unknown(status) => *status,
+        let verdict = queue.submit(&context.storage, request.namespace, charge).await;
+        self.release_queue(request.namespace);
+        verdict.map_err(|rejection| match rejection {
+            Rejection::Exceeded(message) => request.forbidden(message),
+            Rejection::EvaluationFailed(status) => *status,
         })
     }
 }
@@ -113,8 +113,8 @@ impl ResourceQuota {
         // Another server may have just created the quota.
         context.storage.catch_up().await?;
         check().map_err(|uncovered| match uncovered {
-            Uncovered::Usage(why) => request.forbidden(why),
-            Uncovered::Scopes(why) => Status::failure(500, "", why),
+            Uncovered::Usage(message) => request.forbidden(message),
+            Uncovered::Scopes(message) => Status::failure(500, "", message),
         })
     }
 
@@ -123,10 +123,10 @@ impl ResourceQuota {
     }
 
     /// Removes a namespace's queue if no other request uses it.
-    fn forget(&self, namespace: &str) {
-        let mut lines = self.queues.lock();
-        if lines.get(namespace).is_some_and(|line| Arc::strong_count(line) <= 2) {
-            lines.remove(namespace);
+    fn release_queue(&self, namespace: &str) {
+        let mut queues = self.queues.lock();
+        if queues.get(namespace).is_some_and(|queue| Arc::strong_count(queue) <= 2) {
+            queues.remove(namespace);
         }
     }
 }
@@ -151,12 +151,12 @@ async fn extended_resources(
 
 /// Whether a request can increase usage. A pod update counts only if it resizes the pod or changes
 /// its quota scope.
-fn is_worth_counting(request: &Request<'_>, object: &Value, old: &Value) -> bool {
-    let deadline =
+fn can_increase_usage(request: &Request<'_>, object: &Value, old: &Value) -> bool {
+    let has_deadline =
         |pod: &Value| pod.at("/spec/activeDeadlineSeconds").is_some_and(|value| !value.is_null());
-    let pod_update =
+    let is_pod_update =
         request.operation == Operation::Update && request.resource.key.plural == "pods";
-    !pod_update || request.subresource == "resize" || deadline(object) != deadline(old)
+    !is_pod_update || request.subresource == "resize" || has_deadline(object) != has_deadline(old)
 }
 
 #[cfg(test)]
@@ -183,30 +183,30 @@ mod tests {
         };
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"count/configmaps": "2"}}});
         call(Method::POST, "resourcequotas", quota).await;
-        let map = |name: &str| json!({"metadata": {"name": name}});
+        let config_map = |name: &str| json!({"metadata": {"name": name}});
         // Limits apply once the controller copies them to the status. Usage is unknown until it has
         // been counted.
         let hard = json!({"status": {"hard": {"count/configmaps": "2"}}});
         call(Method::PATCH, "resourcequotas/q/status", hard).await;
-        let refused = testing::eventually(async || {
-            let (code, body) = call(Method::POST, "configmaps?dryRun=All", map("a")).await;
+        let rejection = testing::eventually(async || {
+            let (code, body) = call(Method::POST, "configmaps?dryRun=All", config_map("a")).await;
             (code == StatusCode::FORBIDDEN).then_some(body)
         });
         let unknown = "configmaps \"a\" is forbidden: status unknown for quota: q, resources: \
                        count/configmaps";
-        assert_eq!(refused.await["message"], unknown);
+        assert_eq!(rejection.await["message"], unknown);
         let status = json!({"status": {"used": {"count/configmaps": "0"}}});
         call(Method::PATCH, "resourcequotas/q/status", status).await;
         let first = testing::eventually(async || {
-            let (code, body) = call(Method::POST, "configmaps?dryRun=All", map("dry")).await;
+            let (code, body) = call(Method::POST, "configmaps?dryRun=All", config_map("dry")).await;
             (code == StatusCode::CREATED).then_some(body)
         });
         first.await;
         for name in ["a", "b"] {
-            let (code, body) = call(Method::POST, "configmaps", map(name)).await;
+            let (code, body) = call(Method::POST, "configmaps", config_map(name)).await;
             assert_eq!(code, StatusCode::CREATED, "{body}");
         }
-        let (_, body) = call(Method::POST, "configmaps", map("c")).await;
+        let (_, body) = call(Method::POST, "configmaps", config_map("c")).await;
         assert_eq!(
             body["message"],
             "configmaps \"c\" is forbidden: exceeded quota: q, requested: count/configmaps=1, \
@@ -239,8 +239,8 @@ mod tests {
             )
             .await
         };
-        let map = json!({"metadata": {"name": "a"}});
-        let (code, body) = call(Method::POST, "configmaps", map.clone()).await;
+        let config_map = json!({"metadata": {"name": "a"}});
+        let (code, body) = call(Method::POST, "configmaps", config_map.clone()).await;
         assert_eq!(code, StatusCode::FORBIDDEN, "{body}");
         assert_eq!(
             body["message"],
@@ -251,7 +251,7 @@ mod tests {
             "status": {"hard": {"count/configmaps": "2"}, "used": {"count/configmaps": "0"}},
         });
         call(Method::PATCH, "resourcequotas/q/status", status).await;
-        let (code, body) = call(Method::POST, "configmaps", map).await;
+        let (code, body) = call(Method::POST, "configmaps", config_map).await;
         assert_eq!(code, StatusCode::CREATED, "{body}");
     }
 }

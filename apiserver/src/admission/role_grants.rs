@@ -47,13 +47,13 @@ impl Plugin for RoleGrants {
             )
         };
         // A user authorized for `escalate` or `bind` may grant permissions they do not hold.
-        let excuse =
+        let bypass =
             escalation::bypass_permission(&request.resource.key, request.path_name(), object);
         if check().is_ok()
             || context.access.chain.first_step_allows(
                 &context.access.authorizer,
                 request.user,
-                &excuse,
+                &bypass,
             )
         {
             return Ok(());
@@ -61,7 +61,7 @@ impl Plugin for RoleGrants {
         // The referenced role, or the user's own permissions, may have just been created.
         context.access.wait_for_rules().await?;
         let verdict = check();
-        if verdict.is_err() && context.access.decide(request.user, &excuse).await?.is_allowed() {
+        if verdict.is_err() && context.access.decide(request.user, &bypass).await?.is_allowed() {
             Ok(())
         } else {
             verdict
@@ -97,15 +97,16 @@ mod tests {
                 }],
             })
         };
-        let grants = json!({
+        let create_roles = json!({
             "apiGroups": ["rbac.authorization.k8s.io"],
             "resources": ["roles", "rolebindings"],
             "verbs": ["create"],
         });
-        let reads = json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["get"] });
+        let read_pods = json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["get"] });
         let admin = UserInfo::apiserver();
         let ann = UserInfo::authenticated("ann", [""; 0]);
-        let deputy = json!({ "metadata": { "name": "deputy" }, "rules": [grants, reads] });
+        let deputy =
+            json!({ "metadata": { "name": "deputy" }, "rules": [create_roles, read_pods] });
         post(&admin, format!("{group}/clusterroles"), deputy).await;
         post(
             &admin,
@@ -114,9 +115,9 @@ mod tests {
         )
         .await;
         // The authorizer loads rules shortly after they are written; repeat to hit that window.
-        for number in 0..200 {
-            let name = format!("r{number}");
-            let role = json!({ "metadata": { "name": name }, "rules": [reads] });
+        for index in 0..200 {
+            let name = format!("r{index}");
+            let role = json!({ "metadata": { "name": name }, "rules": [read_pods] });
             post(&ann, format!("{group}/namespaces/default/roles"), role).await;
             post(
                 &ann,
@@ -131,8 +132,8 @@ mod tests {
     async fn bind_and_escalate_verbs_allow_granting_unheld_permissions() {
         let handle = testing::server().await;
         let group = "/apis/rbac.authorization.k8s.io/v1";
-        let all = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
-        let rights = json!([
+        let all_rules = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}]);
+        let rules = json!([
             {
                 "verbs": ["create"],
                 "apiGroups": ["rbac.authorization.k8s.io"],
@@ -168,16 +169,21 @@ mod tests {
         let admin = UserInfo::apiserver();
         let ann = UserInfo::authenticated("ann", [""; 0]);
         for (user, path, object, expected) in [
-            (&admin, "clusterroles", json!({"metadata": {"name": "all"}, "rules": all}), 201),
-            (&admin, "clusterroles", json!({"metadata": {"name": "other"}, "rules": all}), 201),
-            (&admin, "clusterroles", json!({"metadata": {"name": "deputy"}, "rules": rights}), 201),
+            (&admin, "clusterroles", json!({"metadata": {"name": "all"}, "rules": all_rules}), 201),
+            (
+                &admin,
+                "clusterroles",
+                json!({"metadata": {"name": "other"}, "rules": all_rules}),
+                201,
+            ),
+            (&admin, "clusterroles", json!({"metadata": {"name": "deputy"}, "rules": rules}), 201),
             (&admin, "clusterrolebindings", binding("deputy", "ann"), 201),
             (&ann, "namespaces/default/rolebindings", binding("all", "bob"), 201),
             (&ann, "namespaces/default/rolebindings", binding("other", "bob"), 403),
             (
                 &ann,
                 "namespaces/default/roles",
-                json!({"metadata": {"name": "a"}, "rules": all}),
+                json!({"metadata": {"name": "a"}, "rules": all_rules}),
                 201,
             ),
         ] {
@@ -199,12 +205,12 @@ mod tests {
         };
         let everything = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
         post(roles, json!({"metadata": {"name": "cluster-admin"}, "rules": everything})).await;
-        let own = json!([{
+        let operator_rules = json!([{
             "apiGroups": ["rbac.authorization.k8s.io"],
             "resources": ["clusterroles"],
             "verbs": ["get", "patch"],
         }]);
-        post(roles, json!({"metadata": {"name": "operator"}, "rules": own})).await;
+        post(roles, json!({"metadata": {"name": "operator"}, "rules": operator_rules})).await;
         let binding = json!({
             "metadata": {"name": "operator"},
             "roleRef": {
@@ -221,8 +227,8 @@ mod tests {
         for (role, code) in [("cluster-admin", 403), ("operator", 200)] {
             let path = format!("{roles}/{role}");
             let ann = UserInfo::authenticated("ann", [""; 0]);
-            let (found, body) = testing::call(&handle, &ann, Method::PATCH, &path, &label).await;
-            assert_eq!(found, code, "{role}: {body}");
+            let (actual, body) = testing::call(&handle, &ann, Method::PATCH, &path, &label).await;
+            assert_eq!(actual, code, "{role}: {body}");
         }
     }
 
@@ -231,7 +237,7 @@ mod tests {
         let handle = testing::server().await;
         let rbac = "rbac.authorization.k8s.io";
         let group = "/apis/rbac.authorization.k8s.io/v1";
-        let rights = json!([
+        let rules = json!([
             {"verbs": ["create", "update"], "apiGroups": [rbac], "resources": ["clusterroles"]},
             {
                 "verbs": ["escalate"],
@@ -245,7 +251,7 @@ mod tests {
             "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": "deputy"},
             "subjects": [{"apiGroup": rbac, "kind": "User", "name": "ann"}],
         });
-        let strong = json!({
+        let wildcard_role = json!({
             "metadata": {"name": "a"},
             "rules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}],
         });
@@ -256,13 +262,13 @@ mod tests {
                 &admin,
                 Method::POST,
                 "clusterroles",
-                json!({"metadata": {"name": "deputy"}, "rules": rights}),
+                json!({"metadata": {"name": "deputy"}, "rules": rules}),
                 201,
             ),
             (&admin, Method::POST, "clusterrolebindings", binding, 201),
-            (&ann, Method::POST, "clusterroles", strong.clone(), 403),
+            (&ann, Method::POST, "clusterroles", wildcard_role.clone(), 403),
             (&ann, Method::POST, "clusterroles", json!({"metadata": {"name": "a"}}), 201),
-            (&ann, Method::PUT, "clusterroles/a", strong, 200),
+            (&ann, Method::PUT, "clusterroles/a", wildcard_role, 200),
         ] {
             let (code, body) =
                 testing::call(&handle, user, method, &format!("{group}/{path}"), &object).await;

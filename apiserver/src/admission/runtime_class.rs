@@ -12,6 +12,20 @@ use serde_json::Value;
 
 use super::{Context, Operation, Plugin, Request, lookup, optional::merge_tolerations};
 
+/// A field of the pod differs from its RuntimeClass's.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ClassConflict {
+    #[error("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead")]
+    OverheadMismatch,
+    #[error("pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead")]
+    UnexpectedOverhead,
+    #[error(
+        "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {class_value}; \
+         pod.spec.nodeSelector[{key}] = {pod_value}"
+    )]
+    NodeSelector { key: String, class_value: String, pod_value: String },
+}
+
 pub struct RuntimeClass;
 
 #[async_trait]
@@ -31,8 +45,8 @@ impl Plugin for RuntimeClass {
         pod: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let class = find(context, request, pod).await?;
-        apply(pod, &class).map_err(|why| request.forbidden(why))
+        let class = find_class(context, request, pod).await?;
+        apply(pod, &class).map_err(|error| request.forbidden(error.to_string()))
     }
 
     async fn validate(
@@ -42,40 +56,41 @@ impl Plugin for RuntimeClass {
         pod: &Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let class = find(context, request, pod).await?;
-        check_overhead(pod, &class).map_err(|why| request.forbidden(why))
+        let class = find_class(context, request, pod).await?;
+        check_overhead(pod, &class).map_err(|error| request.forbidden(error.to_string()))
     }
 }
 
 /// The pod's RuntimeClass; null if it specifies none.
-async fn find(context: &Context, request: &Request<'_>, pod: &Value) -> Result<Value, Status> {
+async fn find_class(
+    context: &Context,
+    request: &Request<'_>,
+    pod: &Value,
+) -> Result<Value, Status> {
     let name = text(pod, "/spec/runtimeClassName");
     if name.is_empty() {
         return Ok(Value::Null);
     }
-    let missing = || request.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"));
-    lookup::find(&context.storage, &RUNTIME_CLASSES, "", name).await?.ok_or_else(missing)
+    let not_found = || request.forbidden(format!("pod rejected: RuntimeClass {name:?} not found"));
+    lookup::find(&context.storage, &RUNTIME_CLASSES, "", name).await?.ok_or_else(not_found)
 }
 
 fn overhead(class: &Value) -> Option<&Value> {
     class.at("/overhead/podFixed").filter(|overhead| !overhead.is_null())
 }
 
-fn same(one: Option<&Value>, other: Option<&Value>) -> bool {
-    List::parse(one).same(&List::parse(other))
+fn overheads_equal(left: Option<&Value>, right: Option<&Value>) -> bool {
+    List::parse(left).same(&List::parse(right))
 }
 
 /// Gives a pod the class's overhead, node selector and tolerations.
-fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
+fn apply(pod: &mut Value, class: &Value) -> Result<(), ClassConflict> {
     if let Some(fixed) = overhead(class) {
-        let own = pod
-            .at("/spec/overhead")
-            .filter(|own| own.as_object().is_some_and(|own| !own.is_empty()));
-        if own.is_some() && !same(own, Some(fixed)) {
-            return Err(
-                "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"
-                    .to_owned(),
-            );
+        let pod_value = pod.at("/spec/overhead").filter(|pod_value| {
+            pod_value.as_object().is_some_and(|pod_value| !pod_value.is_empty())
+        });
+        if pod_value.is_some() && !overheads_equal(pod_value, Some(fixed)) {
+            return Err(ClassConflict::OverheadMismatch);
         }
         pod["spec"]["overhead"] = fixed.clone();
     }
@@ -85,17 +100,16 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     };
     let mut selector =
         pod.at("/spec/nodeSelector").and_then(Value::as_object).cloned().unwrap_or_default();
-    for (key, wanted) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
-        if let Some(own) = selector.get(key).filter(|own| *own != wanted) {
-            let word = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-            let wanted = word(wanted);
-            let own = word(own);
-            return Err(format!(
-                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; \
-                 pod.spec.nodeSelector[{key}] = {own}"
-            ));
+    for (key, class_value) in scheduling["nodeSelector"].as_object().into_iter().flatten() {
+        if let Some(pod_value) = selector.get(key).filter(|pod_value| *pod_value != class_value) {
+            let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+            return Err(ClassConflict::NodeSelector {
+                key: key.clone(),
+                class_value: text(class_value),
+                pod_value: text(pod_value),
+            });
         }
-        selector.insert(key.clone(), wanted.clone());
+        selector.insert(key.clone(), class_value.clone());
     }
     if !selector.is_empty() {
         pod["spec"]["nodeSelector"] = Value::Object(selector);
@@ -104,15 +118,13 @@ fn apply(pod: &mut Value, class: &Value) -> Result<(), String> {
     Ok(())
 }
 
-fn check_overhead(pod: &Value, class: &Value) -> Result<(), &'static str> {
-    let own = pod.at("/spec/overhead").filter(|own| !own.is_null());
+fn check_overhead(pod: &Value, class: &Value) -> Result<(), ClassConflict> {
+    let pod_value = pod.at("/spec/overhead").filter(|pod_value| !pod_value.is_null());
     match overhead(class) {
-        Some(fixed) if !same(own, Some(fixed)) => {
-            Err("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead")
+        Some(fixed) if !overheads_equal(pod_value, Some(fixed)) => {
+            Err(ClassConflict::OverheadMismatch)
         }
-        None if own.is_some() => Err(
-            "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
-        ),
+        None if pod_value.is_some() => Err(ClassConflict::UnexpectedOverhead),
         _ => Ok(()),
     }
 }
@@ -140,30 +152,33 @@ mod tests {
         assert_eq!(pod["spec"], expected);
         assert_eq!(check_overhead(&pod, &class), Ok(()));
         let mut slow = json!({"spec": {"nodeSelector": {"fast": "no"}}});
-        let refused = apply(&mut slow, &class).unwrap_err();
+        let error = apply(&mut slow, &class).unwrap_err().to_string();
         assert_eq!(
-            refused,
+            error,
             "conflict: runtimeClass.scheduling.nodeSelector[fast] = yes; \
              pod.spec.nodeSelector[fast] = no"
         );
         let mut other = json!({"spec": {"overhead": {"cpu": "1"}}});
-        assert!(apply(&mut other, &class).unwrap_err().contains("doesn't match"));
+        assert!(apply(&mut other, &class).unwrap_err().to_string().contains("doesn't match"));
         assert!(
-            check_overhead(&other, &Value::Null).unwrap_err().contains("without corresponding")
+            check_overhead(&other, &Value::Null)
+                .unwrap_err()
+                .to_string()
+                .contains("without corresponding")
         );
     }
 
     #[test]
     fn unbounded_class_toleration_replaces_time_limited_one() {
-        let for_ever = json!({
+        let unbounded = json!({
             "key": "node.kubernetes.io/unreachable",
             "operator": "Exists",
             "effect": "NoExecute",
         });
-        let mut for_a_while = for_ever.clone();
-        for_a_while["tolerationSeconds"] = json!(300);
-        let mut pod = json!({"spec": {"tolerations": [for_a_while]}});
-        assert_eq!(apply(&mut pod, &json!({"scheduling": {"tolerations": [for_ever]}})), Ok(()));
-        assert_eq!(pod["spec"]["tolerations"], json!([for_ever]));
+        let mut time_limited = unbounded.clone();
+        time_limited["tolerationSeconds"] = json!(300);
+        let mut pod = json!({"spec": {"tolerations": [time_limited]}});
+        assert_eq!(apply(&mut pod, &json!({"scheduling": {"tolerations": [unbounded]}})), Ok(()));
+        assert_eq!(pod["spec"]["tolerations"], json!([unbounded]));
     }
 }

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use super::{Context, Operation, Plugin, Request, defaults::newest_default, lookup};
 
-const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-const DEFAULT_CLASS: [&str; 2] = [
+const BETA_CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+const DEFAULT_CLASS_ANNOTATIONS: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
     "storageclass.beta.kubernetes.io/is-default-class",
 ];
@@ -40,13 +40,14 @@ impl Plugin for DefaultStorageClass {
         claim: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let named = claim.at("/spec/storageClassName").is_some_and(|class| !class.is_null());
-        if named || meta::annotation(claim, BETA_CLASS).is_some() {
+        let has_class = claim.at("/spec/storageClassName").is_some_and(|class| !class.is_null());
+        if has_class || meta::annotation(claim, BETA_CLASS_ANNOTATION).is_some() {
             return Ok(());
         }
-        if let Some(class) =
-            newest_default(&lookup::list(&context.storage, &STORAGE_CLASSES, ""), &DEFAULT_CLASS)
-        {
+        if let Some(class) = newest_default(
+            &lookup::list(&context.storage, &STORAGE_CLASSES, ""),
+            &DEFAULT_CLASS_ANNOTATIONS,
+        ) {
             claim["spec"]["storageClassName"] = json!(class);
         }
         Ok(())
@@ -79,25 +80,38 @@ impl Plugin for PersistentVolumeClaimResize {
         if size(new).quantity <= size(old).quantity {
             return Ok(());
         }
-        let class = lookup::find(&context.storage, &STORAGE_CLASSES, "", class_of(new)).await?;
-        check_growth(new, old, class.as_ref()).map_err(|why| request.forbidden(why))
+        let class = lookup::find(&context.storage, &STORAGE_CLASSES, "", class_name(new)).await?;
+        check_expansion(new, old, class.as_ref())
+            .map_err(|error| request.forbidden(error.to_string()))
     }
 }
 
-fn class_of(claim: &Value) -> &str {
-    meta::annotation(claim, BETA_CLASS).unwrap_or_else(|| text(claim, "/spec/storageClassName"))
+fn class_name(claim: &Value) -> &str {
+    meta::annotation(claim, BETA_CLASS_ANNOTATION)
+        .unwrap_or_else(|| text(claim, "/spec/storageClassName"))
 }
 
-fn check_growth(new: &Value, old: &Value, class: Option<&Value>) -> Result<(), &'static str> {
+/// The reason that a PVC cannot be expanded.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ExpansionError {
+    #[error("Only bound persistent volume claims can be expanded")]
+    NotBound,
+    #[error(
+        "only dynamically provisioned pvc can be resized and the storageclass that provisions the \
+         pvc must support resize"
+    )]
+    NotExpandable,
+}
+
+fn check_expansion(new: &Value, old: &Value, class: Option<&Value>) -> Result<(), ExpansionError> {
     if text(old, "/status/phase") != "Bound" {
-        return Err("Only bound persistent volume claims can be expanded");
+        return Err(ExpansionError::NotBound);
     }
-    let same = !class_of(new).is_empty() && class_of(new) == class_of(old);
-    if same && class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
+    let is_same_class = !class_name(new).is_empty() && class_name(new) == class_name(old);
+    if is_same_class && class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
         return Ok(());
     }
-    Err("only dynamically provisioned pvc can be resized and the storageclass that provisions the \
-         pvc must support resize")
+    Err(ExpansionError::NotExpandable)
 }
 
 /// Adds a finalizer that blocks the deletion of PVCs, PVs and VolumeAttributesClasses while they
@@ -111,7 +125,7 @@ impl Plugin for StorageObjectInUseProtection {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        request.operation == Operation::Create && protection(request).is_some()
+        request.operation == Operation::Create && protection_finalizer(request).is_some()
     }
 
     async fn mutate(
@@ -121,15 +135,15 @@ impl Plugin for StorageObjectInUseProtection {
         object: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        if let Some(finalizer) = protection(request) {
-            protect(object, finalizer);
+        if let Some(finalizer) = protection_finalizer(request) {
+            add_finalizer(object, finalizer);
         }
         Ok(())
     }
 }
 
 /// The finalizer that keeps objects of this kind while they are in use.
-fn protection(request: &Request<'_>) -> Option<&'static str> {
+fn protection_finalizer(request: &Request<'_>) -> Option<&'static str> {
     let protected = [
         (PERSISTENT_VOLUMES, "kubernetes.io/pv-protection"),
         (PERSISTENT_VOLUME_CLAIMS, "kubernetes.io/pvc-protection"),
@@ -138,9 +152,9 @@ fn protection(request: &Request<'_>) -> Option<&'static str> {
     protected.into_iter().find(|(key, _)| request.is(key)).map(|(_, finalizer)| finalizer)
 }
 
-fn protect(object: &mut Value, finalizer: &str) {
+fn add_finalizer(object: &mut Value, finalizer: &str) {
     let mut finalizers: Vec<String> = meta::finalizers(object).map(str::to_owned).collect();
-    if !finalizers.iter().any(|own| own == finalizer) {
+    if !finalizers.iter().any(|existing| existing == finalizer) {
         finalizers.push(finalizer.to_owned());
         meta::set(object, "finalizers", finalizers);
     }
@@ -158,26 +172,30 @@ mod tests {
                 "status": {"phase": phase},
             })
         };
-        let grows = json!({"allowVolumeExpansion": true});
-        let stays = json!({});
+        let expandable = json!({"allowVolumeExpansion": true});
+        let fixed_size = json!({});
         let bound = claim("Bound", "gold");
-        assert_eq!(check_growth(&bound, &bound, Some(&grows)), Ok(()));
+        assert_eq!(check_expansion(&bound, &bound, Some(&expandable)), Ok(()));
         assert!(
-            check_growth(&bound, &bound, Some(&stays))
+            check_expansion(&bound, &bound, Some(&fixed_size))
                 .unwrap_err()
+                .to_string()
                 .starts_with("only dynamically provisioned")
         );
-        assert!(check_growth(&bound, &claim("Bound", "silver"), Some(&grows)).is_err());
+        assert!(check_expansion(&bound, &claim("Bound", "silver"), Some(&expandable)).is_err());
         let pending = claim("Pending", "gold");
-        let refused = check_growth(&pending, &pending, Some(&grows));
-        assert_eq!(refused, Err("Only bound persistent volume claims can be expanded"));
+        let result = check_expansion(&pending, &pending, Some(&expandable));
+        assert_eq!(
+            result.unwrap_err().to_string(),
+            "Only bound persistent volume claims can be expanded"
+        );
     }
 
     #[test]
     fn protection_finalizer_is_added_once() {
         let mut claim = json!({"metadata": {"finalizers": ["a/b"]}});
-        protect(&mut claim, "kubernetes.io/pvc-protection");
-        protect(&mut claim, "kubernetes.io/pvc-protection");
+        add_finalizer(&mut claim, "kubernetes.io/pvc-protection");
+        add_finalizer(&mut claim, "kubernetes.io/pvc-protection");
         assert_eq!(claim["metadata"]["finalizers"], json!(["a/b", "kubernetes.io/pvc-protection"]));
     }
 }

@@ -7,12 +7,13 @@ use serde_json::{Value, json};
 
 use super::{Context, Operation, Plugin, Request};
 
-const FAILING: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
+const TAINT_KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
 pub struct DefaultTolerationSeconds(pub Tolerated);
 
 /// Default `tolerationSeconds` for the not-ready and unreachable node taints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Tolerated=>TolerationSeconds")]
 pub struct Tolerated {
     pub not_ready: u32,
     pub unreachable: u32,
@@ -41,20 +42,20 @@ impl Plugin for DefaultTolerationSeconds {
         object: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        tolerate(object, self.0);
+        add_default_tolerations(object, self.0);
         Ok(())
     }
 }
 
-fn tolerate(pod: &mut Value, tolerated: Tolerated) {
+fn add_default_tolerations(pod: &mut Value, defaults: Tolerated) {
     let mut tolerations =
         pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
-    let before = tolerations.len();
-    for (key, seconds) in FAILING.into_iter().zip([tolerated.not_ready, tolerated.unreachable]) {
-        let covers = |one: &Value| {
-            let own = one["key"].as_str().unwrap_or_default();
-            (own == key || own.is_empty())
-                && matches!(one["effect"].as_str().unwrap_or_default(), "NoExecute" | "")
+    let old_len = tolerations.len();
+    for (key, seconds) in TAINT_KEYS.into_iter().zip([defaults.not_ready, defaults.unreachable]) {
+        let covers = |toleration: &Value| {
+            let toleration_key = toleration["key"].as_str().unwrap_or_default();
+            (toleration_key == key || toleration_key.is_empty())
+                && matches!(toleration["effect"].as_str().unwrap_or_default(), "NoExecute" | "")
         };
         if !tolerations.iter().any(covers) {
             tolerations.push(json!({
@@ -65,7 +66,7 @@ fn tolerate(pod: &mut Value, tolerated: Tolerated) {
             }));
         }
     }
-    if tolerations.len() > before {
+    if tolerations.len() > old_len {
         pod["spec"]["tolerations"] = Value::Array(tolerations);
     }
 }
@@ -78,22 +79,22 @@ mod tests {
     fn default_tolerations_are_added_unless_taint_is_already_tolerated() {
         let mut pod = json!({
             "metadata": {"name": "a"},
-            "spec": {"tolerations": [{"key": FAILING[0], "operator": "Exists"}]},
+            "spec": {"tolerations": [{"key": TAINT_KEYS[0], "operator": "Exists"}]},
         });
-        tolerate(&mut pod, Tolerated { unreachable: 20, ..Tolerated::default() });
+        add_default_tolerations(&mut pod, Tolerated { unreachable: 20, ..Tolerated::default() });
         let added = json!({
-            "key": FAILING[1],
+            "key": TAINT_KEYS[1],
             "operator": "Exists",
             "effect": "NoExecute",
             "tolerationSeconds": 20,
         });
         assert_eq!(
             pod["spec"]["tolerations"],
-            json!([{"key": FAILING[0], "operator": "Exists"}, added])
+            json!([{"key": TAINT_KEYS[0], "operator": "Exists"}, added])
         );
-        let everything = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
-        let mut pod = everything.clone();
-        tolerate(&mut pod, Tolerated::default());
-        assert_eq!(pod, everything);
+        let tolerates_all = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
+        let mut pod = tolerates_all.clone();
+        add_default_tolerations(&mut pod, Tolerated::default());
+        assert_eq!(pod, tolerates_all);
     }
 }

@@ -28,7 +28,7 @@ use crate::storage::{Storage, keys};
 /// The plugin's name. Enabling the plugin also installs the autoscaler's CRDs.
 pub const VERTICAL_AUTOSCALER: &str = "VerticalPodAutoscaler";
 /// Upstream's annotation that names the autoscaler that changed a pod.
-const UPDATES: &str = "vpaUpdates";
+const UPDATES_ANNOTATION: &str = "vpaUpdates";
 
 pub struct VerticalPodAutoscaler;
 
@@ -61,7 +61,7 @@ impl Plugin for VerticalPodAutoscaler {
     ) -> Result<(), Status> {
         let storage = &context.storage;
         if request.is(&PODS) {
-            if let Some(autoscaler) = controlling(storage, request.namespace, object).await {
+            if let Some(autoscaler) = find_autoscaler(storage, request.namespace, object).await {
                 resize(storage, request.namespace, &autoscaler, object);
             }
         } else if let Some(spec) =
@@ -101,7 +101,7 @@ fn is_standby(storage: &Storage) -> bool {
 
 /// The autoscaler that sets a new pod's resources. Nothing is decoded unless the namespace has an
 /// autoscaler.
-async fn controlling(storage: &Storage, namespace: &str, pod: &Value) -> Option<Autoscaler> {
+async fn find_autoscaler(storage: &Storage, namespace: &str, pod: &Value) -> Option<Autoscaler> {
     let resource =
         storage.caches.custom.find(AUTOSCALERS.group, AUTOSCALERS.version, AUTOSCALERS.plural)?;
     let cache = storage.caches.of(resource).filter(|cache| !cache.is_empty())?;
@@ -110,7 +110,7 @@ async fn controlling(storage: &Storage, namespace: &str, pod: &Value) -> Option<
     if cached.is_empty() || is_standby(storage) {
         return None;
     }
-    let owners = owners(storage, namespace, pod).await;
+    let owners = owner_chain(storage, namespace, pod).await;
     let matching = cached.iter().filter(|object| {
         let parts = object.encoded.parts(Parts::Only(&[&["spec.targetRef"]]));
         Reference::deserialize(&parts["spec"]["targetRef"])
@@ -126,7 +126,7 @@ async fn controlling(storage: &Storage, namespace: &str, pod: &Value) -> Option<
 
 /// The pod's controller, that object's controller, and so on. An owner that cannot be read ends the
 /// chain.
-async fn owners(storage: &Storage, namespace: &str, pod: &Value) -> Vec<Reference> {
+async fn owner_chain(storage: &Storage, namespace: &str, pod: &Value) -> Vec<Reference> {
     let mut owners = Vec::new();
     let mut next = controller(pod);
     while let Some(owner) = next.take().filter(|_| owners.len() < target::OWNERS_MAX) {
@@ -164,7 +164,7 @@ fn resize(storage: &Storage, namespace: &str, autoscaler: &Autoscaler, pod: &mut
     let mut resized = pod.clone();
     let name = &autoscaler.metadata.name;
     sizing::apply(&mut resized, &sizes);
-    let note = match quota::charge(
+    let message = match quota::charge(
         &mut lookup::list(storage, &RESOURCE_QUOTAS, namespace),
         &resized,
         Timestamp::now(),
@@ -177,6 +177,6 @@ fn resize(storage: &Storage, namespace: &str, autoscaler: &Autoscaler, pod: &mut
     };
     let mut annotations =
         meta::get(pod, "annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-    annotations.insert(UPDATES.to_owned(), json!(note));
+    annotations.insert(UPDATES_ANNOTATION.to_owned(), json!(message));
     meta::set(pod, "annotations", annotations);
 }

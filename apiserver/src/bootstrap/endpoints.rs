@@ -13,7 +13,7 @@ use kontiki_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{exists, node_grant, send};
+use super::{Response, node_grant, send};
 use crate::service::Handle;
 
 /// Prefix of the per-server keys, the same as in kube-apiserver.
@@ -21,7 +21,7 @@ pub(super) const PREFIX: &str = "/registry/masterleases/";
 /// Lease TTL, after which an unresponsive server is removed from the endpoints.
 const LEASE_SECONDS: i64 = 15;
 /// Interval of lease renewal and reconciliation.
-const PERIOD: Duration = Duration::from_secs(5);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum write attempts per pass. Conflicts are common when servers start together.
 const ATTEMPTS_MAX: usize = 5;
 const NAME: &str = "kubernetes";
@@ -35,18 +35,24 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let mut lease = 0;
     loop {
         if let Err(error) = reconcile(&handle, &mut lease).await {
-            tracing::debug!(error, "cannot reconcile the endpoints of the kubernetes Service");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "cannot reconcile the endpoints of the kubernetes Service"
+            );
         }
         if let Some(Err(error)) = cancel.run_until_cancelled(node_grant::reconcile(&handle)).await {
-            tracing::debug!(error, "cannot reconcile the nodes' permission to list all pods");
+            tracing::debug!(
+                error = format!("{error:#}"),
+                "cannot reconcile the nodes' permission to list all pods"
+            );
         }
         tokio::select! {
-            () = tokio::time::sleep(PERIOD.mul_f64(rand::random_range(0.9..1.1))) => {}
+            () = tokio::time::sleep(RECONCILE_INTERVAL.mul_f64(rand::random_range(0.9..1.1))) => {}
             () = cancel.cancelled() => break,
         }
     }
-    let revoked = handle.server().options.kv.lease_revoke(pb::LeaseRevokeRequest { id: lease });
-    if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoked).await, Ok(Ok(_))) {
+    let revoke = handle.server().options.kv.lease_revoke(pb::LeaseRevokeRequest { id: lease });
+    if !matches!(tokio::time::timeout(REVOKE_TIMEOUT, revoke).await, Ok(Ok(_))) {
         tracing::debug!(
             "cannot revoke the endpoint lease; this server remains an endpoint until it expires"
         );
@@ -55,29 +61,26 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
 
 /// Runs one reconciliation. Updates `lease` as soon as the key is written, even if a later step
 /// fails, because shutdown must revoke it.
-async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
+async fn reconcile(handle: &Handle, lease: &mut i64) -> anyhow::Result<()> {
     let kv = &handle.server().options.kv;
-    let words = |error: kontiki_store::error::Error| error.to_string();
+
     let advertise = handle.server().options.advertise;
-    let lives = *lease != 0 && kv.lease_keep_alive(*lease).await.is_ok_and(|kept| kept.ttl > 0);
+    let is_lease_alive =
+        *lease != 0 && kv.lease_keep_alive(*lease).await.is_ok_and(|renewal| renewal.ttl > 0);
     // Another server with the same address shares this key and may have removed it on shutdown.
-    if !lives || !servers(handle).await?.contains(&advertise.ip()) {
-        let granted = kv
-            .lease_grant(pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 })
-            .await
-            .map_err(words)?;
+    if !is_lease_alive || !live_servers(handle).await?.contains(&advertise.ip()) {
+        let granted = kv.lease_grant(pb::LeaseGrantRequest { ttl: LEASE_SECONDS, id: 0 }).await?;
         let key = format!("{PREFIX}{}", advertise.ip());
-        let value = record(advertise.ip()).to_string().into();
+        let value = master_lease_value(advertise.ip()).to_string().into();
         kv.put(pb::PutRequest { key: key.into(), value, lease: granted.id, ..Default::default() })
-            .await
-            .map_err(words)?;
+            .await?;
         *lease = granted.id;
     }
     for _ in 0..ATTEMPTS_MAX {
-        let servers = servers(handle).await?;
+        let servers = live_servers(handle).await?;
         let port = advertise.port();
-        if write(handle, &ENDPOINT_SLICES, &slice(&servers, port)).await?
-            && write(handle, &ENDPOINTS, &endpoints(&servers, port)).await?
+        if create_or_update(handle, &ENDPOINT_SLICES, &slice(&servers, port)).await?
+            && create_or_update(handle, &ENDPOINTS, &endpoints(&servers, port)).await?
         {
             break;
         }
@@ -87,27 +90,24 @@ async fn reconcile(handle: &Handle, lease: &mut i64) -> Result<(), String> {
 
 /// Sorted addresses of the live servers in this server's IP family. The Service and its
 /// EndpointSlice are single-stack.
-async fn servers(handle: &Handle) -> Result<Vec<IpAddr>, String> {
+async fn live_servers(handle: &Handle) -> anyhow::Result<Vec<IpAddr>> {
     let options = &handle.server().options;
-    let end = crate::storage::keys::range_end(PREFIX);
-    let request = pb::RangeRequest {
-        key: PREFIX.into(),
-        range_end: end,
-        keys_only: true,
-        ..Default::default()
-    };
-    let found = options.kv.range(request).await.map_err(|error| error.to_string())?;
+    let range_end = crate::storage::keys::range_end(PREFIX);
+    let request =
+        pb::RangeRequest { key: PREFIX.into(), range_end, keys_only: true, ..Default::default() };
+    let response = options.kv.range(request).await?;
     let address = |kv: &kontiki_proto::mvccpb::KeyValue| -> Option<IpAddr> {
         std::str::from_utf8(&kv.key).ok()?.strip_prefix(PREFIX)?.parse().ok()
     };
-    let same = |server: &IpAddr| server.is_ipv4() == options.advertise.is_ipv4();
-    let mut servers: Vec<IpAddr> = found.kvs.iter().filter_map(address).filter(same).collect();
+    let is_same_family = |server: &IpAddr| server.is_ipv4() == options.advertise.is_ipv4();
+    let mut servers: Vec<IpAddr> =
+        response.kvs.iter().filter_map(address).filter(is_same_family).collect();
     servers.sort();
     Ok(servers)
 }
 
 /// The value of a server's key. A kube-apiserver that shares the store expects an Endpoints object.
-pub(super) fn record(address: IpAddr) -> Value {
+pub(super) fn master_lease_value(address: IpAddr) -> Value {
     let metadata = json!({ "annotations": { (node_grant::CAPABILITY): "true" } });
     json!({
         "kind": "Endpoints",
@@ -155,21 +155,26 @@ fn endpoints(servers: &[IpAddr], port: u16) -> Value {
 
 /// Creates or updates the object. Returns false on a conflict with another server, whose addresses
 /// may be newer.
-async fn write(handle: &Handle, key: &ResourceKey, wanted: &Value) -> Result<bool, String> {
+async fn create_or_update(
+    handle: &Handle,
+    key: &ResourceKey,
+    desired: &Value,
+) -> anyhow::Result<bool> {
     let path = key.path("default", NAME);
-    let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
-    let answer = if status == 404 {
-        send(handle, Method::POST, &key.path("default", ""), Bytes::from(wanted.to_string()))
+    let Response { status, body: current } = send(handle, Method::GET, &path, Bytes::new()).await?;
+    let response = if status == 404 {
+        send(handle, Method::POST, &key.path("default", ""), Bytes::from(desired.to_string()))
             .await?
-    } else if ["endpoints", "ports", "subsets"].iter().all(|field| found[field] == wanted[field]) {
+    } else if ["endpoints", "ports", "subsets"].iter().all(|field| current[field] == desired[field])
+    {
         return Ok(true);
     } else {
-        let mut body = wanted.clone();
-        body["metadata"]["resourceVersion"] = found["metadata"]["resourceVersion"].clone();
+        let mut body = desired.clone();
+        body["metadata"]["resourceVersion"] = current["metadata"]["resourceVersion"].clone();
         send(handle, Method::PUT, &path, Bytes::from(body.to_string())).await?
     };
-    let conflict = answer.0 == 409;
-    exists(answer).map(|()| !conflict)
+    response.ok_or_conflict()?;
+    Ok(response.status != 409)
 }
 
 #[cfg(test)]
@@ -184,12 +189,12 @@ mod tests {
         let cancel = CancellationToken::new();
         let run = tokio::spawn(run(handle.clone(), cancel.clone()));
         testing::eventually(async || {
-            servers(&handle).await.ok().filter(|servers| !servers.is_empty())
+            live_servers(&handle).await.ok().filter(|servers| !servers.is_empty())
         })
         .await;
         cancel.cancel();
         run.await.unwrap();
-        assert_eq!(servers(&handle).await.unwrap(), Vec::<IpAddr>::new());
+        assert_eq!(live_servers(&handle).await.unwrap(), Vec::<IpAddr>::new());
     }
 
     #[tokio::test]
@@ -198,11 +203,14 @@ mod tests {
         let mut lease = 0;
         for _ in 0..2 {
             reconcile(&handle, &mut lease).await.unwrap();
-            assert_eq!(servers(&handle).await.unwrap(), [handle.server().options.advertise.ip()]);
+            assert_eq!(
+                live_servers(&handle).await.unwrap(),
+                [handle.server().options.advertise.ip()]
+            );
             let range_end = crate::storage::keys::range_end(PREFIX);
-            let all =
+            let delete_all =
                 pb::DeleteRangeRequest { key: PREFIX.into(), range_end, ..Default::default() };
-            handle.server().options.kv.delete_range(all).await.unwrap();
+            handle.server().options.kv.delete_range(delete_all).await.unwrap();
         }
     }
 
@@ -215,7 +223,7 @@ mod tests {
             .as_array()
             .into_iter()
             .flatten()
-            .map(|one| &one["addresses"][0])
+            .map(|endpoint| &endpoint["addresses"][0])
             .collect();
         assert_eq!(
             (&slice["addressType"], addresses),

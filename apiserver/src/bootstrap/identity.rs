@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, exists, send};
+use super::{RETRY_DELAY, send};
 use crate::service::Handle;
 
 const NAMESPACE: &str = "kube-system";
@@ -22,7 +22,7 @@ const COMPONENT: &str = "kube-apiserver";
 /// The Lease's `leaseDurationSeconds`.
 const LEASE_SECONDS: i64 = 3600;
 /// Renewal interval. It is long because nothing depends on prompt renewal, and each one is a write.
-const PERIOD: Duration = Duration::from_secs(300);
+const RENEW_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Renews this server's Lease and deletes expired ones, until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
@@ -30,13 +30,16 @@ pub async fn run(handle: Handle, cancel: CancellationToken) {
     let host = host.trim();
     let holder = uuid::Uuid::new_v4().to_string();
     loop {
-        let tended = reconcile(&handle, host, &holder, Timestamp::now()).await;
-        if let Err(message) = &tended {
-            tracing::debug!(message, "cannot sync the API server identity Leases");
+        let result = reconcile(&handle, host, &holder, Timestamp::now()).await;
+        if let Err(error) = &result {
+            tracing::debug!(
+                message = format!("{error:#}"),
+                "cannot sync the API server identity Leases"
+            );
         }
-        let rest = if tended.is_ok() { PERIOD } else { RETRY };
+        let delay = if result.is_ok() { RENEW_INTERVAL } else { RETRY_DELAY };
         if cancel
-            .run_until_cancelled(tokio::time::sleep(rest.mul_f64(rand::random_range(0.9..1.1))))
+            .run_until_cancelled(tokio::time::sleep(delay.mul_f64(rand::random_range(0.9..1.1))))
             .await
             .is_none()
         {
@@ -50,10 +53,10 @@ async fn reconcile(
     host: &str,
     holder: &str,
     now: Timestamp,
-) -> Result<(), String> {
-    let name = name(host);
+) -> anyhow::Result<()> {
+    let name = lease_name(host);
     let path = LEASES.path(NAMESPACE, &name);
-    let (_, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
+    let current = send(handle, Method::GET, &path, Bytes::new()).await?.body;
     let lease = json!({
         "apiVersion": "coordination.k8s.io/v1",
         "kind": "Lease",
@@ -62,7 +65,7 @@ async fn reconcile(
             "namespace": NAMESPACE,
             "labels": { LABEL: COMPONENT, "kubernetes.io/hostname": host },
             // Null if the Lease does not exist, in which case the PUT creates it.
-            "resourceVersion": found["metadata"]["resourceVersion"],
+            "resourceVersion": current["metadata"]["resourceVersion"],
         },
         "spec": {
             "holderIdentity": format!("{name}_{holder}"),
@@ -70,40 +73,40 @@ async fn reconcile(
             "renewTime": format!("{now:.6}"),
         },
     });
-    exists(send(handle, Method::PUT, &path, Bytes::from(lease.to_string())).await?)?;
-    let all = format!("{}?labelSelector={LABEL}%3D{COMPONENT}", LEASES.path(NAMESPACE, ""));
-    let (_, list) = send(handle, Method::GET, &all, Bytes::new()).await?;
+    send(handle, Method::PUT, &path, Bytes::from(lease.to_string())).await?.ok_or_conflict()?;
+    let list_path = format!("{}?labelSelector={LABEL}%3D{COMPONENT}", LEASES.path(NAMESPACE, ""));
+    let list = send(handle, Method::GET, &list_path, Bytes::new()).await?.body;
     for lease in
-        list["items"].as_array().into_iter().flatten().filter(|lease| has_ended(lease, now))
+        list["items"].as_array().into_iter().flatten().filter(|lease| is_expired(lease, now))
     {
-        let condition =
+        let delete_options =
             json!({ "preconditions": { "resourceVersion": lease["metadata"]["resourceVersion"] } });
         send(
             handle,
             Method::DELETE,
             &LEASES.path(NAMESPACE, meta::name(lease)),
-            Bytes::from(condition.to_string()),
+            Bytes::from(delete_options.to_string()),
         )
         .await?;
     }
     Ok(())
 }
 
-fn has_ended(lease: &Value, now: Timestamp) -> bool {
+fn is_expired(lease: &Value, now: Timestamp) -> bool {
     let renewed =
         lease["spec"]["renewTime"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
-    let life = lease["spec"]["leaseDurationSeconds"].as_i64();
-    renewed
-        .zip(life)
-        .is_none_or(|(renewed, life)| now.as_second() > renewed.as_second().saturating_add(life))
+    let duration_seconds = lease["spec"]["leaseDurationSeconds"].as_i64();
+    renewed.zip(duration_seconds).is_none_or(|(renewed, duration_seconds)| {
+        now.as_second() > renewed.as_second().saturating_add(duration_seconds)
+    })
 }
 
 /// The identity that kube-apiserver derives from this hostname.
-fn name(host: &str) -> String {
+fn lease_name(host: &str) -> String {
     let mut hash = Sha256::new();
-    for word in [host, COMPONENT] {
-        hash.update(u16::try_from(word.len()).unwrap_or(u16::MAX).to_be_bytes());
-        hash.update(word);
+    for component in [host, COMPONENT] {
+        hash.update(u16::try_from(component.len()).unwrap_or(u16::MAX).to_be_bytes());
+        hash.update(component);
     }
     format!("apiserver-{}", base32(hash.finalize().iter().take(16)))
 }
@@ -111,13 +114,13 @@ fn name(host: &str) -> String {
 /// Encodes as lowercase base32 without padding.
 fn base32<'b>(bytes: impl Iterator<Item = &'b u8>) -> String {
     let bits: Vec<u8> =
-        bytes.flat_map(|byte| (0..8).rev().map(move |place| (byte >> place) & 1)).collect();
-    let letter = |bits: &[u8]| {
-        let number =
-            (0..5).fold(0, |number, place| (number << 1) | bits.get(place).copied().unwrap_or(0));
-        char::from(if number < 26 { b'a' + number } else { b'2' + (number - 26) })
+        bytes.flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)).collect();
+    let encode_digit = |bits: &[u8]| {
+        let digit =
+            (0..5).fold(0, |digit, shift| (digit << 1) | bits.get(shift).copied().unwrap_or(0));
+        char::from(if digit < 26 { b'a' + digit } else { b'2' + (digit - 26) })
     };
-    bits.chunks(5).map(letter).collect()
+    bits.chunks(5).map(encode_digit).collect()
 }
 
 #[cfg(test)]
@@ -128,16 +131,17 @@ mod tests {
 
     #[test]
     fn lease_name_matches_kube_apiserver() {
-        assert_eq!(name("vm"), "apiserver-wlv32tlttr4jl3gtroqexyxapa");
+        assert_eq!(lease_name("vm"), "apiserver-wlv32tlttr4jl3gtroqexyxapa");
     }
 
     #[tokio::test]
     async fn expired_identity_leases_are_deleted() {
         let handle = testing::server().await;
         let hosts = async || {
-            let (_, list) = send(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new())
+            let list = send(&handle, Method::GET, &LEASES.path(NAMESPACE, ""), Bytes::new())
                 .await
-                .unwrap();
+                .unwrap()
+                .body;
             let host = |lease: &Value| {
                 meta::label(lease, "kubernetes.io/hostname").unwrap_or_default().to_owned()
             };

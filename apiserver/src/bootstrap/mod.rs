@@ -16,6 +16,7 @@ mod vertical_autoscaler;
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture};
 use http::{
@@ -40,9 +41,9 @@ use crate::{
 };
 
 /// Delay before retrying a failed write.
-const RETRY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum number of concurrent writes; the store batches them into one log entry.
-const AT_ONCE: usize = 32;
+const CONCURRENT_WRITES_MAX: usize = 32;
 const NAMESPACE_NAMES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
 
 /// Creates or repairs the bootstrap objects, retrying until all exist, then marks the server ready.
@@ -53,12 +54,12 @@ pub fn run(
     tls: Arc<ReloadingTls>,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(make_and_keep(handle, tls, cancel))
+    Box::pin(create_and_maintain(handle, tls, cancel))
 }
 
-async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
+async fn create_and_maintain(handle: Handle, tls: Arc<ReloadingTls>, cancel: CancellationToken) {
     let options = &handle.server().options;
-    let [namespaces, objects] = steps(options);
+    let [namespaces, objects] = objects_by_step(options);
     // Create the namespaces first. That waits for the store to elect a leader, so the election does
     // not count against the deadline for installing the autoscaler's CRDs.
     ensure_all(&handle, namespaces, &cancel).await;
@@ -70,22 +71,22 @@ async fn make_and_keep(handle: Handle, tls: Arc<ReloadingTls>, cancel: Cancellat
         return;
     }
     handle.set_bootstrapped();
-    let node_ports = repair::Metrics::default();
-    node_ports.register(&mut handle.server().metrics.lock());
+    let repair_metrics = repair::Metrics::default();
+    repair_metrics.register(&mut handle.server().metrics.lock());
     // Remove this server from the endpoints as soon as shutdown starts, while it still serves
     // requests.
-    let ending = cancel.child_token();
-    let leave = async {
-        ending.run_until_cancelled(options.settings.leaving.cancelled()).await;
-        ending.cancel();
+    let endpoints_cancel = cancel.child_token();
+    let cancel_on_drain = async {
+        endpoints_cancel.run_until_cancelled(options.settings.leaving.cancelled()).await;
+        endpoints_cancel.cancel();
     };
     tokio::join!(
-        leave,
+        cancel_on_drain,
         cancel.run_until_cancelled(trust::publish(&handle, &tls)),
-        endpoints::run(handle.clone(), ending.clone()),
+        endpoints::run(handle.clone(), endpoints_cancel.clone()),
         identity::run(handle.clone(), cancel.clone()),
         restore::run(handle.clone(), cancel.clone()),
-        repair::run(handle.clone(), node_ports, cancel.clone()),
+        repair::run(handle.clone(), repair_metrics, cancel.clone()),
         token_tracking::run(handle.clone(), cancel.clone()),
         dangling::run(handle.server(), cancel.clone()),
     );
@@ -96,11 +97,11 @@ async fn ensure_all(
     objects: Vec<(ResourceKey, Value)>,
     cancel: &CancellationToken,
 ) {
-    let made = futures::stream::iter(objects)
-        .for_each_concurrent(AT_ONCE, |(key, object)| async move {
+    let writes = futures::stream::iter(objects)
+        .for_each_concurrent(CONCURRENT_WRITES_MAX, |(key, object)| async move {
             ensure_until_done(handle, &key, &object, cancel).await
         });
-    made.await;
+    writes.await;
 }
 
 async fn ensure_until_done(
@@ -112,103 +113,117 @@ async fn ensure_until_done(
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
-            made = ensure(handle, key, object) => match made {
+            result = ensure(handle, key, object) => match result {
                 Ok(()) => return,
-                Err(message) => tracing::debug!(
+                Err(error) => tracing::debug!(
                     object = %object["metadata"]["name"],
-                    message,
+                    message = format!("{error:#}"),
                     "bootstrap",
                 ),
             },
         }
-        tokio::time::sleep(RETRY.mul_f64(rand::random_range(0.5..1.5))).await;
+        tokio::time::sleep(RETRY_DELAY.mul_f64(rand::random_range(0.5..1.5))).await;
     }
 }
 
-/// Sends an internal request as the API server's user, and returns the response's status code and
-/// body.
+/// The response to an internal request.
+struct Response {
+    status: u16,
+    /// Null if the body is not JSON.
+    body: Value,
+}
+
+impl Response {
+    /// The error for a response that the caller does not accept.
+    fn error(&self) -> anyhow::Error {
+        anyhow!("{}", self.body["message"])
+    }
+
+    /// Succeeds if the write succeeded or conflicted with another server's write.
+    fn ok_or_conflict(&self) -> anyhow::Result<()> {
+        if matches!(self.status, 200 | 201 | 409) { Ok(()) } else { Err(self.error()) }
+    }
+}
+
+/// Sends an internal request as the API server's user.
 async fn send(
     handle: &Handle,
     method: Method,
     path: &str,
     body: Bytes,
-) -> Result<(u16, Value), String> {
+) -> anyhow::Result<Response> {
     let mut request =
         Request::builder().method(&method).uri(path).header(USER_AGENT, "kube-apiserver");
     if method == Method::PATCH {
         request = request.header(CONTENT_TYPE, "application/merge-patch+json");
     }
-    let request = request.body(body).map_err(|error| error.to_string())?;
+    let request = request.body(body)?;
     let response = handle.call(UserInfo::apiserver(), request).await;
     let status = response.status().as_u16();
-    let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-    Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
-}
-
-/// Succeeds if the write succeeded or conflicted with another server's write.
-fn exists((status, answer): (u16, Value)) -> Result<(), String> {
-    if matches!(status, 200 | 201 | 409) { Ok(()) } else { Err(answer["message"].to_string()) }
+    let body = response.into_body().collect().await.map_err(|error| anyhow!("{error}"))?.to_bytes();
+    Ok(Response { status, body: serde_json::from_slice(&body).unwrap_or_default() })
 }
 
 /// Checks the response to a create. A Service whose address is taken or in a terminating
 /// ServiceCIDR is skipped with a warning, because the cluster works without it.
-fn is_made(key: &ResourceKey, answer: (u16, Value)) -> Result<(), String> {
-    if *key == SERVICES && answer.0 == 422 {
+fn check_create_response(key: &ResourceKey, response: &Response) -> anyhow::Result<()> {
+    if *key == SERVICES && response.status == 422 {
         tracing::warn!(
-            message = %answer.1["message"],
+            message = %response.body["message"],
             "cannot create a system Service: create it with another address",
         );
         return Ok(());
     }
-    exists(answer)
+    response.ok_or_conflict()
 }
 
 /// Creates an object if it is missing, or reconciles its required fields.
-async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> Result<(), String> {
+async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> anyhow::Result<()> {
     let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default();
     let namespace = text("namespace");
     let name = text("name");
     let path = key.path(namespace, name);
-    let (status, found) = send(handle, Method::GET, &path, Bytes::new()).await?;
+    let Response { status, body: current } = send(handle, Method::GET, &path, Bytes::new()).await?;
     if status != 200 {
-        let [whole, part] = roles::DISCOVERY;
-        let split = if *key == CLUSTER_ROLE_BINDINGS && name == part {
-            let (status, whole) =
-                send(handle, Method::GET, &key.path("", whole), Bytes::new()).await?;
-            if !matches!(status, 200 | 404) {
-                return Err(whole["message"].to_string());
+        let inherited = if *key == CLUSTER_ROLE_BINDINGS && name == roles::PUBLIC_INFO_BINDING {
+            let response =
+                send(handle, Method::GET, &key.path("", roles::DISCOVERY_BINDING), Bytes::new())
+                    .await?;
+            if !matches!(response.status, 200 | 404) {
+                return Err(response.error());
             }
-            roles::split(object, &whole)
+            roles::inherit_subjects(object, &response.body)
         } else {
             None
         };
-        let object = split.as_ref().unwrap_or(object).to_string();
-        return is_made(
+        let object = inherited.as_ref().unwrap_or(object).to_string();
+        return check_create_response(
             key,
-            send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?,
+            &send(handle, Method::POST, &key.path(namespace, ""), Bytes::from(object)).await?,
         );
     }
     let repaired = match *key {
-        CONFIG_MAPS => aggregation::reconciled(&found, object),
-        SERVICE_CIDRS => with_second_network(&found, object),
-        FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS => flow_control::restored(key.kind, &found),
-        _ if key.group == "rbac.authorization.k8s.io" => roles::reconciled(&found, object),
+        CONFIG_MAPS => aggregation::reconciled(&current, object),
+        SERVICE_CIDRS => with_secondary_range(&current, object),
+        FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS => {
+            flow_control::with_fixed_spec(key.kind, &current)
+        }
+        _ if key.group == "rbac.authorization.k8s.io" => roles::reconcile(&current, object),
         _ => None,
     };
     match repaired {
         // A conflict with a concurrent update is an error, so that the caller retries.
         Some(repaired) => {
-            match send(handle, Method::PUT, &path, Bytes::from(repaired.to_string())).await? {
-                (200, _) => Ok(()),
-                (_, answer) => Err(answer["message"].to_string()),
-            }
+            let response =
+                send(handle, Method::PUT, &path, Bytes::from(repaired.to_string())).await?;
+            if response.status == 200 { Ok(()) } else { Err(response.error()) }
         }
         None => Ok(()),
     }
 }
 
 /// All bootstrap objects, in sequential steps. The objects of one step are created concurrently.
-fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
+fn objects_by_step(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     let networks = options.service_networks;
     let namespace = |name: &&str| {
         let object =
@@ -219,19 +234,20 @@ fn steps(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
     objects.extend(roles::of_controllers());
     objects.push(service_cidr(networks));
     // DNS uses the tenth address, which a very small range does not have.
-    let has_room = |(_, service): &(ResourceKey, Value)| {
+    let is_in_range = |(_, service): &(ResourceKey, Value)| {
         let address =
             service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
         address.is_some_and(|address| networks.first.contains(address))
     };
-    objects.extend(services(networks.first, options.advertise.port()).into_iter().filter(has_room));
+    objects
+        .extend(services(networks.first, options.advertise.port()).into_iter().filter(is_in_range));
     objects.extend(flowcontrol::objects());
-    objects.extend(PRIORITY_CLASSES_OF_SYSTEM.map(priority_class));
+    objects.extend(SYSTEM_PRIORITY_CLASSES.map(priority_class));
     [NAMESPACE_NAMES.iter().map(namespace).collect(), objects]
 }
 
 /// Name, value and description of the built-in PriorityClasses.
-const PRIORITY_CLASSES_OF_SYSTEM: [(&str, i64, &str); 2] = [
+const SYSTEM_PRIORITY_CLASSES: [(&str, i64, &str); 2] = [
     (
         "system-node-critical",
         2_000_001_000,
@@ -269,12 +285,13 @@ fn service_cidr(networks: ServiceNetworks) -> (ResourceKey, Value) {
 
 /// Adds the secondary range when a cluster becomes dual-stack. Any other mismatch is left to the
 /// administrator.
-fn with_second_network(found: &Value, wanted: &Value) -> Option<Value> {
-    let have = found["spec"]["cidrs"].as_array()?;
-    let want = wanted["spec"]["cidrs"].as_array()?;
-    let mut repaired = found.clone();
-    repaired["spec"]["cidrs"] = json!(want);
-    (have.len() == 1 && want.len() == 2 && have[0] == want[0]).then_some(repaired)
+fn with_secondary_range(current: &Value, desired: &Value) -> Option<Value> {
+    let current_cidrs = current["spec"]["cidrs"].as_array()?;
+    let desired_cidrs = desired["spec"]["cidrs"].as_array()?;
+    let mut repaired = current.clone();
+    repaired["spec"]["cidrs"] = json!(desired_cidrs);
+    (current_cidrs.len() == 1 && desired_cidrs.len() == 2 && current_cidrs[0] == desired_cidrs[0])
+        .then_some(repaired)
 }
 
 /// The built-in Services: `kubernetes` at the first address of the primary range, `kube-dns` at the
@@ -327,10 +344,16 @@ mod tests {
 
     #[test]
     fn service_with_unavailable_address_does_not_block_bootstrap() {
-        let refused = || (422, json!({ "message": "provided IP is already allocated" }));
-        assert!(is_made(&SERVICES, refused()).is_ok() && is_made(&CONFIG_MAPS, refused()).is_err());
+        let rejection = Response {
+            status: 422,
+            body: json!({ "message": "provided IP is already allocated" }),
+        };
         assert!(
-            is_made(&SERVICES, (500, json!({}))).is_err(),
+            check_create_response(&SERVICES, &rejection).is_ok()
+                && check_create_response(&CONFIG_MAPS, &rejection).is_err()
+        );
+        assert!(
+            check_create_response(&SERVICES, &Response { status: 500, body: json!({}) }).is_err(),
             "a server error may be transient, so the create is retried"
         );
     }
@@ -338,10 +361,13 @@ mod tests {
     #[test]
     fn service_cidr_is_updated_only_to_add_secondary_range() {
         let cidr = |networks: &[&str]| json!({ "spec": { "cidrs": networks } });
-        let two = cidr(&["10.96.0.0/16", "fd00::/112"]);
-        assert_eq!(with_second_network(&cidr(&["10.96.0.0/16"]), &two), Some(two.clone()));
-        assert_eq!(with_second_network(&cidr(&["10.97.0.0/16"]), &two), None);
-        assert_eq!(with_second_network(&two, &cidr(&["10.96.0.0/16"])), None);
-        assert_eq!(with_second_network(&two, &two), None);
+        let dual_stack = cidr(&["10.96.0.0/16", "fd00::/112"]);
+        assert_eq!(
+            with_secondary_range(&cidr(&["10.96.0.0/16"]), &dual_stack),
+            Some(dual_stack.clone())
+        );
+        assert_eq!(with_secondary_range(&cidr(&["10.97.0.0/16"]), &dual_stack), None);
+        assert_eq!(with_secondary_range(&dual_stack, &cidr(&["10.96.0.0/16"])), None);
+        assert_eq!(with_secondary_range(&dual_stack, &dual_stack), None);
     }
 }

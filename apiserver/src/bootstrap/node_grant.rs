@@ -11,7 +11,7 @@ use kontiki_api::{registry, resources::CLUSTER_ROLES};
 use kontiki_proto::etcdserverpb as pb;
 use serde_json::{Value, json};
 
-use super::{endpoints::PREFIX, exists, roles, send};
+use super::{endpoints::PREFIX, roles, send};
 use crate::{service::Handle, storage::keys};
 
 const ROLE: &str = "kontiki:network-policies";
@@ -19,7 +19,7 @@ const ROLE: &str = "kontiki:network-policies";
 pub(super) const CAPABILITY: &str = "kontiki.io/policy-peers";
 
 /// Adds or removes the rule. A write that conflicts is left to the next call.
-pub(super) async fn reconcile(handle: &Handle) -> Result<(), String> {
+pub(super) async fn reconcile(handle: &Handle) -> anyhow::Result<()> {
     let storage = &handle.server().storage;
     let Some(role) = registry::of(&CLUSTER_ROLES)
         .and_then(|resource| storage.get_cached(resource, "", ROLE).ok())
@@ -31,7 +31,7 @@ pub(super) async fn reconcile(handle: &Handle) -> Result<(), String> {
         range_end: keys::range_end(PREFIX),
         ..Default::default()
     };
-    let servers = storage.kv.range(request).await.map_err(|error| error.to_string())?.kvs;
+    let servers = storage.kv.range(request).await?.kvs;
     let is_needed = servers.iter().any(|server| !serves_policy_peers(&server.value));
     let Some(role) = plan(role.encoded.value(), is_needed) else { return Ok(()) };
     tracing::info!(
@@ -39,15 +39,15 @@ pub(super) async fn reconcile(handle: &Handle) -> Result<(), String> {
         granted = is_needed,
         "updating the nodes' permission to list all pods, which older servers need"
     );
-    exists(
-        send(handle, Method::PUT, &CLUSTER_ROLES.path("", ROLE), Bytes::from(role.to_string()))
-            .await?,
-    )
+    send(handle, Method::PUT, &CLUSTER_ROLES.path("", ROLE), Bytes::from(role.to_string()))
+        .await?
+        .ok_or_conflict()
 }
 
-fn serves_policy_peers(record: &[u8]) -> bool {
-    serde_json::from_slice::<Value>(record)
-        .is_ok_and(|record| record["metadata"]["annotations"][CAPABILITY] == "true")
+fn serves_policy_peers(master_lease_value: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(master_lease_value).is_ok_and(|master_lease_value| {
+        master_lease_value["metadata"]["annotations"][CAPABILITY] == "true"
+    })
 }
 
 /// The rule exactly as 0.2.0 writes it. Any other rule is an administrator's.
@@ -57,7 +57,7 @@ fn legacy_rule() -> Value {
 
 /// Returns the updated role, or `None` if nothing changes or autoupdate is disabled.
 fn plan(mut role: Value, is_needed: bool) -> Option<Value> {
-    if roles::is_taken_over(&role) {
+    if roles::is_autoupdate_disabled(&role) {
         return None;
     }
     let rules = role.get_mut("rules")?.as_array_mut()?;
@@ -96,12 +96,12 @@ pub(crate) mod tests {
         let storage = &handle.server().storage;
         let node = UserInfo::authenticated("system:node:a", [GROUP_NODES]);
         let old = json!({"kind": "Endpoints", "metadata": {}});
-        let new = endpoints::record([10, 0, 0, 2].into());
-        for (address, record, expected) in
+        let new = endpoints::master_lease_value([10, 0, 0, 2].into());
+        for (address, master_lease_value, expected) in
             [("10.0.0.1", &new, 403), ("10.0.0.2", &old, 200), ("10.0.0.2", &new, 403)]
         {
             let key = format!("{PREFIX}{address}").into();
-            let value = record.to_string().into();
+            let value = master_lease_value.to_string().into();
             storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
             storage.catch_up().await.unwrap();
             reconcile(&handle).await.unwrap();

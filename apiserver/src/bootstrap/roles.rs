@@ -8,11 +8,11 @@ use kontiki_api::{
 };
 use serde_json::{Map, Value, json};
 
-const TABLE: &str = include_str!("roles-1.36.txt");
+const UPSTREAM_ROLES: &str = include_str!("roles-1.36.txt");
 /// Kontiki-specific roles: standalone controllers share a user; each node runs its own proxy, DNS
 /// server and network policy enforcement; and the metrics API is built in and readable with the
 /// `view` role.
-const OWN: &str = "\
+const KONTIKI_ROLES: &str = "\
 role kontiki:controller-manager
   * | * | create delete deletecollection get list patch update watch
   rbac.authorization.k8s.io | clusterroles | escalate
@@ -37,7 +37,7 @@ bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
 bind kube-system/kontiki:pod-network Role:kontiki:pod-network group=system:nodes
 ";
 /// The roles that exist only with gang scheduling.
-const GANGS: &str = "\
+const GANG_SCHEDULING_ROLES: &str = "\
 role kontiki:gang-viewer part-of:admin part-of:edit part-of:view
   scheduling.k8s.io | podgroups podgroups/status workloads | get list watch
 role kontiki:gang-editor part-of:admin part-of:edit
@@ -48,19 +48,21 @@ role kontiki:gang-scheduler
 bind kontiki:gang-scheduler kontiki:gang-scheduler user=system:kube-scheduler
 ";
 const GROUP: &str = "rbac.authorization.k8s.io";
-const AGGREGATE: &str = "rbac.authorization.k8s.io/aggregate-to-";
+const AGGREGATE_LABEL_PREFIX: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 /// Every role and binding, roles first.
+#[deprecated(note = "all=>defaults")]
 pub fn all() -> Vec<(ResourceKey, Value)> {
     parse(
-        TABLE
+        UPSTREAM_ROLES
             .lines()
-            .chain(OWN.lines())
-            .chain(GANGS.lines().filter(|_| kontiki_api::gates::gang_scheduling())),
+            .chain(KONTIKI_ROLES.lines())
+            .chain(GANG_SCHEDULING_ROLES.lines().filter(|_| kontiki_api::gates::gang_scheduling())),
     )
 }
 
-/// The roles and bindings that the in-process controllers need in addition to [`all`].
+/// The roles and bindings that the in-process controllers need in addition to [`defaults`].
+#[deprecated(note = "of_controllers=>for_controllers")]
 pub fn of_controllers() -> Vec<(ResourceKey, Value)> {
     parse(crate::auth::controllers::role_table().iter().map(String::as_str))
 }
@@ -103,14 +105,16 @@ fn object(kind: &str, metadata: Map<String, Value>) -> Value {
 }
 
 fn parse_role(line: &str) -> (ResourceKey, Value) {
-    let mut words = line.split_whitespace();
-    let mut metadata = metadata(words.next().unwrap_or_default());
+    let mut tokens = line.split_whitespace();
+    let mut metadata = metadata(tokens.next().unwrap_or_default());
     let mut selectors = Vec::new();
-    for word in words {
-        if let Some(role) = word.strip_prefix("part-of:") {
-            metadata["labels"][format!("{AGGREGATE}{role}")] = json!("true");
-        } else if let Some(role) = word.strip_prefix("sum-of:") {
-            selectors.push(json!({ "matchLabels": { (format!("{AGGREGATE}{role}")): "true" } }));
+    for token in tokens {
+        if let Some(role) = token.strip_prefix("part-of:") {
+            metadata["labels"][format!("{AGGREGATE_LABEL_PREFIX}{role}")] = json!("true");
+        } else if let Some(role) = token.strip_prefix("sum-of:") {
+            selectors.push(
+                json!({ "matchLabels": { (format!("{AGGREGATE_LABEL_PREFIX}{role}")): "true" } }),
+            );
         }
     }
     let key = if metadata.contains_key("namespace") { ROLES } else { CLUSTER_ROLES };
@@ -140,12 +144,12 @@ fn parse_rule(line: &str) -> Value {
 }
 
 fn parse_binding(line: &str) -> (ResourceKey, Value) {
-    let mut words = line.split_whitespace();
-    let metadata = metadata(words.next().unwrap_or_default());
-    let role = words.next().unwrap_or_default();
+    let mut tokens = line.split_whitespace();
+    let metadata = metadata(tokens.next().unwrap_or_default());
+    let role = tokens.next().unwrap_or_default();
     let (kind, role) =
         role.strip_prefix("Role:").map_or(("ClusterRole", role), |role| ("Role", role));
-    let subjects: Vec<Value> = words.filter_map(parse_subject).collect();
+    let subjects: Vec<Value> = tokens.filter_map(parse_subject).collect();
     let key =
         if metadata.contains_key("namespace") { ROLE_BINDINGS } else { CLUSTER_ROLE_BINDINGS };
     let mut binding = object(key.kind, metadata);
@@ -156,8 +160,8 @@ fn parse_binding(line: &str) -> (ResourceKey, Value) {
     (key, binding)
 }
 
-fn parse_subject(word: &str) -> Option<Value> {
-    let (kind, name) = word.split_once('=')?;
+fn parse_subject(token: &str) -> Option<Value> {
+    let (kind, name) = token.split_once('=')?;
     Some(match kind {
         "user" => json!({ "kind": "User", "apiGroup": GROUP, "name": name }),
         "group" => json!({ "kind": "Group", "apiGroup": GROUP, "name": name }),
@@ -168,61 +172,63 @@ fn parse_subject(word: &str) -> Option<Value> {
     })
 }
 
-/// Names of the ClusterRoleBinding for API discovery and of the narrower binding for the version
-/// and health endpoints, which Kubernetes split off from it.
-pub const DISCOVERY: [&str; 2] = ["system:discovery", "system:public-info-viewer"];
+/// The ClusterRoleBinding for API discovery.
+pub const DISCOVERY_BINDING: &str = "system:discovery";
+/// The narrower binding for the version and health endpoints, which Kubernetes split off from
+/// [`DISCOVERY_BINDING`].
+pub const PUBLIC_INFO_BINDING: &str = "system:public-info-viewer";
 
-/// Prepares the binding `missing`, which was split off from the binding `whole`, for creation. If
-/// autoupdate is disabled on `whole`, copies its subjects, labels and annotations, so that users
-/// whom an administrator excluded do not regain access. Otherwise returns `None`.
-pub fn split(missing: &Value, whole: &Value) -> Option<Value> {
-    is_taken_over(whole).then(|| {
+/// Prepares the binding `missing`, which was split off from the binding `original`, for creation.
+/// If autoupdate is disabled on `original`, copies its subjects, labels and annotations, so that
+/// users whom an administrator excluded do not regain access. Otherwise returns `None`.
+pub fn inherit_subjects(missing: &Value, original: &Value) -> Option<Value> {
+    is_autoupdate_disabled(original).then(|| {
         let mut binding = missing.clone();
-        binding["subjects"] = whole["subjects"].clone();
+        binding["subjects"] = original["subjects"].clone();
         for field in ["labels", "annotations"] {
-            binding["metadata"][field] = whole["metadata"][field].clone();
+            binding["metadata"][field] = original["metadata"][field].clone();
         }
         binding
     })
 }
 
 /// Whether autoupdate is disabled on a role or binding.
-pub(super) fn is_taken_over(found: &Value) -> bool {
-    found
+pub(super) fn is_autoupdate_disabled(current: &Value) -> bool {
+    current
         .at("/metadata/annotations/rbac.authorization.kubernetes.io~1autoupdate")
         .is_some_and(|update| update == "false")
 }
 
 /// Adds missing rules, labels and subjects to an existing role or binding, keeping an
 /// administrator's additions. Returns `None` if nothing changes or autoupdate is disabled.
-pub fn reconciled(found: &Value, wanted: &Value) -> Option<Value> {
-    if is_taken_over(found) {
+pub fn reconcile(current: &Value, desired: &Value) -> Option<Value> {
+    if is_autoupdate_disabled(current) {
         return None;
     }
-    let mut object = found.clone();
+    let mut object = current.clone();
     for field in ["labels", "annotations"] {
-        let mut entries = found["metadata"][field].as_object().cloned().unwrap_or_default();
-        for (name, value) in wanted["metadata"][field].as_object().into_iter().flatten() {
+        let mut entries = current["metadata"][field].as_object().cloned().unwrap_or_default();
+        for (name, value) in desired["metadata"][field].as_object().into_iter().flatten() {
             entries.entry(name.clone()).or_insert_with(|| value.clone());
         }
         object["metadata"][field] = Value::Object(entries);
     }
     for field in ["rules", "subjects"] {
-        let Some(wanted) = wanted[field].as_array() else { continue };
-        let mut list = found[field].as_array().cloned().unwrap_or_default();
+        let Some(desired) = desired[field].as_array() else { continue };
+        let mut list = current[field].as_array().cloned().unwrap_or_default();
         let missing: Vec<Value> =
-            wanted.iter().filter(|item| !list.contains(item)).cloned().collect();
+            desired.iter().filter(|item| !list.contains(item)).cloned().collect();
         if !missing.is_empty() {
             list.extend(missing);
             object[field] = Value::Array(list);
         }
     }
-    if wanted.get("aggregationRule").is_some()
-        && found.get("aggregationRule") != wanted.get("aggregationRule")
+    if desired.get("aggregationRule").is_some()
+        && current.get("aggregationRule") != desired.get("aggregationRule")
     {
-        object["aggregationRule"] = wanted["aggregationRule"].clone();
+        object["aggregationRule"] = desired["aggregationRule"].clone();
     }
-    (object != *found).then_some(object)
+    (object != *current).then_some(object)
 }
 
 #[cfg(test)]
@@ -233,7 +239,7 @@ mod tests {
     fn find(key: &ResourceKey, name: &str) -> Value {
         all()
             .into_iter()
-            .find(|(own, object)| own == key && object["metadata"]["name"] == name)
+            .find(|(object_key, object)| object_key == key && object["metadata"]["name"] == name)
             .unwrap()
             .1
     }
@@ -264,34 +270,38 @@ mod tests {
 
     #[test]
     fn public_info_binding_inherits_restricted_discovery_subjects() {
-        let [whole, part] = DISCOVERY.map(|name| find(&CLUSTER_ROLE_BINDINGS, name));
-        assert_eq!(split(&part, &whole), None);
-        let mut closed = whole;
-        closed["metadata"]["annotations"] =
+        let discovery = find(&CLUSTER_ROLE_BINDINGS, DISCOVERY_BINDING);
+        let public_info = find(&CLUSTER_ROLE_BINDINGS, PUBLIC_INFO_BINDING);
+        assert_eq!(inherit_subjects(&public_info, &discovery), None);
+        let mut restricted = discovery;
+        restricted["metadata"]["annotations"] =
             json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
-        let made = split(&part, &closed).unwrap();
-        assert_eq!((&made["subjects"], &made["roleRef"]), (&closed["subjects"], &part["roleRef"]));
-        assert_ne!(made["subjects"], part["subjects"]);
-        assert_eq!(reconciled(&made, &part), None);
+        let created = inherit_subjects(&public_info, &restricted).unwrap();
+        assert_eq!(
+            (&created["subjects"], &created["roleRef"]),
+            (&restricted["subjects"], &public_info["roleRef"])
+        );
+        assert_ne!(created["subjects"], public_info["subjects"]);
+        assert_eq!(reconcile(&created, &public_info), None);
     }
 
     #[test]
     fn reconcile_restores_removed_rules_and_keeps_additions() {
-        let wanted = find(&CLUSTER_ROLES, "system:basic-user");
-        assert_eq!(reconciled(&wanted, &wanted), None);
-        let mut found = wanted.clone();
-        let own = json!({"verbs": ["get"], "apiGroups": ["x"], "resources": ["y"]});
-        let kept = found["rules"][0].clone();
-        found["rules"] = json!([own, kept]);
-        found["metadata"]["labels"] = json!({"mine": "yes"});
-        let object = reconciled(&found, &wanted).unwrap();
+        let desired = find(&CLUSTER_ROLES, "system:basic-user");
+        assert_eq!(reconcile(&desired, &desired), None);
+        let mut current = desired.clone();
+        let custom_rule = json!({"verbs": ["get"], "apiGroups": ["x"], "resources": ["y"]});
+        let default_rule = current["rules"][0].clone();
+        current["rules"] = json!([custom_rule, default_rule]);
+        current["metadata"]["labels"] = json!({"mine": "yes"});
+        let object = reconcile(&current, &desired).unwrap();
         assert_eq!(
             object["rules"].as_array().unwrap().len(),
-            wanted["rules"].as_array().unwrap().len() + 1
+            desired["rules"].as_array().unwrap().len() + 1
         );
         assert_eq!(object["metadata"]["labels"]["mine"], "yes");
-        found["metadata"]["annotations"] =
+        current["metadata"]["annotations"] =
             json!({"rbac.authorization.kubernetes.io/autoupdate": "false"});
-        assert_eq!(reconciled(&found, &wanted), None);
+        assert_eq!(reconcile(&current, &desired), None);
     }
 }

@@ -18,16 +18,20 @@ pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let server = format!("{host}{}", options.advertise);
     loop {
-        let (key, wanted) = options.trust.renewed(&tls.now()).config_map(&server);
-        let namespace = meta::namespace(&wanted);
-        let name = meta::name(&wanted);
+        let (key, desired) = options.trust.renewed(&tls.now()).config_map(&server);
+        let namespace = meta::namespace(&desired);
+        let name = meta::name(&desired);
         let is_current = registry::of(&key)
             .and_then(|resource| storage.get_cached(resource, namespace, name).ok())
-            .is_some_and(|found| {
-                aggregation::reconciled(&found.encoded.value(), &wanted).is_none()
+            .is_some_and(|cached| {
+                aggregation::reconciled(&cached.encoded.value(), &desired).is_none()
             });
-        if !is_current && let Err(message) = ensure(handle, &key, &wanted).await {
-            tracing::debug!(name, message, "cannot publish the CAs to aggregated API servers");
+        if !is_current && let Err(error) = ensure(handle, &key, &desired).await {
+            tracing::debug!(
+                name,
+                message = format!("{error:#}"),
+                "cannot publish the CAs to aggregated API servers"
+            );
         }
         tokio::time::sleep(POLL.mul_f64(rand::random_range(1.0..2.0))).await;
     }

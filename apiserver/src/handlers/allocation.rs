@@ -103,15 +103,15 @@ impl<'a> Allocation<'a> {
         let cidrs = registry::of(&SERVICE_CIDRS)
             .and_then(|resource| self.server.storage.caches.of(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
-        let (added, terminating) =
-            addresses::declared(cidrs.values().map(|object| object.encoded.value()));
+        let ranges =
+            addresses::CidrRanges::new(cidrs.values().map(|object| object.encoded.value()));
         let inputs = AllocationInputs {
             networks: self.server.options.service_networks,
             node_ports: self.server.options.settings.node_ports,
-            added: &added,
-            closed: &terminating,
+            ready_ranges: &ranges.ready,
+            terminating_ranges: &ranges.terminating,
             random: self.random,
-            taken: &is_allocated,
+            is_allocated: &is_allocated,
             uids: &self.uids,
             now: Timestamp::now(),
         };

@@ -46,25 +46,27 @@ struct PolicyLabels {
     policy_binding: String,
 }
 
-fn seconds() -> Histogram {
+fn latency_histogram() -> Histogram {
     Histogram::new([0.005, 0.025, 0.1, 0.5, 1.0, 2.5])
 }
 
-fn webhook_seconds() -> Histogram {
+fn webhook_histogram() -> Histogram {
     Histogram::new([0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0])
 }
 
-fn policy_seconds() -> Histogram {
+fn policy_histogram() -> Histogram {
     Histogram::new([0.000_000_5, 0.001, 0.01, 0.1, 1.0])
 }
 
-static STEPS: LazyLock<Family<StepLabels, Histogram>> = LazyLock::new(|| histograms(seconds));
-static PLUGINS: LazyLock<Family<Labels, Histogram>> = LazyLock::new(|| histograms(seconds));
+static STEPS: LazyLock<Family<StepLabels, Histogram>> =
+    LazyLock::new(|| histograms(latency_histogram));
+static PLUGINS: LazyLock<Family<Labels, Histogram>> =
+    LazyLock::new(|| histograms(latency_histogram));
 static WEBHOOKS: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| histograms(webhook_seconds));
+    LazyLock::new(|| histograms(webhook_histogram));
 static POLICIES: LazyLock<Family<PolicyLabels, Counter>> = LazyLock::new(Family::default);
 static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> =
-    LazyLock::new(|| histograms(policy_seconds));
+    LazyLock::new(|| histograms(policy_histogram));
 
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_admission_{name}_admission_duration_seconds");
@@ -81,22 +83,22 @@ pub fn register(registry: &mut Registry) {
 }
 
 /// Latency histograms of one plugin or of whole phases. Each series is looked up once and cached.
-pub struct Times {
+pub struct Latencies {
     /// The plugin name; `None` for whole phases.
     name: Option<&'static str>,
-    known: [OnceLock<Histogram>; 16],
+    histograms: [OnceLock<Histogram>; 16],
 }
 
-impl Times {
+impl Latencies {
     pub fn new(name: Option<&'static str>) -> Self {
-        Self { name, known: array::from_fn(|_| OnceLock::new()) }
+        Self { name, histograms: array::from_fn(|_| OnceLock::new()) }
     }
 
-    /// Records the time elapsed since `began`.
-    pub fn observe(&self, phase: Phase, operation: Operation, rejected: bool, began: Instant) {
+    /// Records the time elapsed since `started_at`.
+    pub fn observe(&self, phase: Phase, operation: Operation, rejected: bool, started_at: Instant) {
         let index = phase as usize | usize::from(rejected) << 1 | (operation as usize) << 2;
-        let histogram = self.known[index].get_or_init(|| {
-            let step = step(phase, operation, rejected);
+        let histogram = self.histograms[index].get_or_init(|| {
+            let step = step_labels(phase, operation, rejected);
             match self.name {
                 Some(name) => {
                     PLUGINS.get_or_create(&Labels { name: name.to_owned(), step }).clone()
@@ -104,11 +106,11 @@ impl Times {
                 None => STEPS.get_or_create(&step).clone(),
             }
         });
-        histogram.observe(began.elapsed().as_secs_f64());
+        histogram.observe(started_at.elapsed().as_secs_f64());
     }
 }
 
-fn step(phase: Phase, operation: Operation, rejected: bool) -> StepLabels {
+fn step_labels(phase: Phase, operation: Operation, rejected: bool) -> StepLabels {
     let r#type = if phase == Phase::Admit { "admit" } else { "validate" };
     StepLabels { operation: operation.name(), rejected, r#type }
 }
@@ -119,19 +121,19 @@ pub fn observe_webhook(
     phase: Phase,
     operation: Operation,
     rejected: bool,
-    began: Instant,
+    started_at: Instant,
 ) {
-    let labels = Labels { name: name.to_owned(), step: step(phase, operation, rejected) };
-    WEBHOOKS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
+    let labels = Labels { name: name.to_owned(), step: step_labels(phase, operation, rejected) };
+    WEBHOOKS.get_or_create(&labels).observe(started_at.elapsed().as_secs_f64());
 }
 
 /// Records the result and latency of evaluating a policy for one binding.
-pub fn observe_policy(policy: &str, binding: &str, rejected: bool, began: Instant) {
+pub fn observe_policy(policy: &str, binding: &str, rejected: bool, started_at: Instant) {
     let enforcement_action = if rejected { "deny" } else { "allow" };
     let policy = policy.to_owned();
     let policy_binding = binding.to_owned();
     let labels =
         PolicyLabels { enforcement_action, error_type: "no_error", policy, policy_binding };
     POLICIES.get_or_create(&labels).inc();
-    POLICY_SECONDS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
+    POLICY_SECONDS.get_or_create(&labels).observe(started_at.elapsed().as_secs_f64());
 }

@@ -34,9 +34,9 @@ pub fn evaluate(
     if !has_rules(strategy) {
         return check(strategy);
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let errors = check(strategy);
-    EVALUATION.observe(began.elapsed().as_secs_f64());
+    EVALUATION.observe(started_at.elapsed().as_secs_f64());
     errors
 }
 
@@ -46,10 +46,10 @@ fn has_rules(strategy: &dyn Strategy) -> bool {
     if served.version().is_compiled() {
         return served.version().rules().is_some();
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let has_rules = served.version().rules().is_some();
     if has_rules {
-        COMPILATION.observe(began.elapsed().as_secs_f64());
+        COMPILATION.observe(started_at.elapsed().as_secs_f64());
     }
     has_rules
 }

@@ -29,8 +29,8 @@ struct Labels {
 pub fn register(registry: &mut Registry) {
     let gates = Family::<Labels, Gauge>::default();
     let gang = ("GenericWorkload", "ALPHA", kontiki_api::gates::gang_scheduling());
-    for (name, stage, is_open) in GATES.into_iter().chain([gang]) {
-        gates.get_or_create(&Labels { name, stage }).set(is_open.into());
+    for (name, stage, is_enabled) in GATES.into_iter().chain([gang]) {
+        gates.get_or_create(&Labels { name, stage }).set(is_enabled.into());
     }
     registry.register("kubernetes_feature_enabled", "Whether a feature gate is enabled", gates);
 }

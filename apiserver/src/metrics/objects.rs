@@ -35,7 +35,7 @@ impl Collector for Objects {
         for cache in &caches {
             let key = &cache.resource.key;
             let labels = [("group", key.group), ("resource", key.plural)];
-            ConstGauge::new(count(cache.snapshot().len()))
+            ConstGauge::new(gauge_value(cache.snapshot().len()))
                 .encode(counts.encode_family(&labels)?)?;
         }
         // The same metric under its name before Kubernetes v1.34.
@@ -49,7 +49,7 @@ impl Collector for Objects {
             let key = &cache.resource.key;
             let dot = if key.group.is_empty() { "" } else { "." };
             let labels = [("resource", [key.plural, dot, key.group].concat())];
-            ConstGauge::new(count(cache.snapshot().len()))
+            ConstGauge::new(gauge_value(cache.snapshot().len()))
                 .encode(counts.encode_family(&labels)?)?;
         }
         let name = "apiserver_storage_events_received";
@@ -75,7 +75,7 @@ impl Collector for Objects {
         {
             for service in services.snapshot().values() {
                 let available = condition(&service.encoded.value(), "Available")
-                    .is_some_and(|found| found["status"] == "True");
+                    .is_some_and(|condition| condition["status"] == "True");
                 ConstGauge::new(i64::from(!available))
                     .encode(unavailable.encode_family(&[("name", service.name())])?)?;
             }
@@ -93,6 +93,6 @@ impl Collector for Objects {
     }
 }
 
-fn count(length: usize) -> i64 {
+fn gauge_value(length: usize) -> i64 {
     i64::try_from(length).unwrap_or(i64::MAX)
 }

@@ -24,6 +24,7 @@ use serde_json::Value;
 use crate::cache::Caches;
 
 /// Renders `/metrics/resources`.
+#[deprecated(note = "page=>render")]
 pub fn page(caches: &Arc<Caches>) -> Result<String, Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Pods(Arc::clone(caches))));
@@ -43,8 +44,12 @@ impl Collector for Pods {
         let Some(cache) = registry::of(&PODS).and_then(|resource| self.0.of(resource)) else {
             return Ok(());
         };
-        let pods: Vec<Value> =
-            cache.snapshot().values().map(|object| object.encoded.value()).filter(counts).collect();
+        let pods: Vec<Value> = cache
+            .snapshot()
+            .values()
+            .map(|object| object.encoded.value())
+            .filter(is_reported)
+            .collect();
         type Total = fn(&Value) -> Amounts;
         let totals: [(&str, &str, Total); 2] = [
             ("kube_pod_resource_request", "Resource requests of a pod", pod_requests),
@@ -81,7 +86,7 @@ impl Collector for Pods {
 }
 
 /// Whether a pod is reported. Scheduled pods that have finished hold no resources.
-fn counts(pod: &Value) -> bool {
+fn is_reported(pod: &Value) -> bool {
     text(pod, "/spec/nodeName").is_empty()
         || !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
 }

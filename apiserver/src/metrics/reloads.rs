@@ -9,13 +9,13 @@ use prometheus_client::{
 use sha2::{Digest, Sha256};
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Reload {
+struct ReloadLabels {
     status: &'static str,
     apiserver_id_hash: String,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Configuration {
+struct ConfigurationLabels {
     apiserver_id_hash: String,
     hash: String,
 }
@@ -31,10 +31,10 @@ pub fn hash(bytes: &[u8]) -> String {
 /// Reload metrics of one configuration file.
 #[derive(Clone)]
 pub struct Reloads {
-    reloads: Family<Reload, Counter>,
-    reloaded_at: Family<Reload, SecondsGauge>,
-    configuration: Family<Configuration, Gauge>,
-    server: String,
+    reloads: Family<ReloadLabels, Counter>,
+    reloaded_at: Family<ReloadLabels, SecondsGauge>,
+    configuration: Family<ConfigurationLabels, Gauge>,
+    server_hash: String,
 }
 
 impl Reloads {
@@ -44,7 +44,7 @@ impl Reloads {
             reloads: Family::default(),
             reloaded_at: Family::default(),
             configuration: Family::default(),
-            server: hash(server.as_bytes()),
+            server_hash: hash(server.as_bytes()),
         }
     }
 
@@ -57,8 +57,8 @@ impl Reloads {
             self.reloads.clone(),
         );
         let help = "Time of the last automatic configuration reload";
-        let when = self.reloaded_at.clone();
-        registry.register(name("automatic_reload_last_timestamp_seconds"), help, when);
+        let reloaded_at = self.reloaded_at.clone();
+        registry.register(name("automatic_reload_last_timestamp_seconds"), help, reloaded_at);
         registry.register(
             name("last_config_info"),
             "Hash of the configuration in effect",
@@ -67,17 +67,21 @@ impl Reloads {
     }
 
     /// Records the hash of the active configuration.
+    #[deprecated(note = "in_force=>set_active_hash")]
     pub fn in_force(&self, hash: &str) {
         self.configuration.clear();
-        let labels =
-            Configuration { apiserver_id_hash: self.server.clone(), hash: hash.to_owned() };
+        let labels = ConfigurationLabels {
+            apiserver_id_hash: self.server_hash.clone(),
+            hash: hash.to_owned(),
+        };
         self.configuration.get_or_create(&labels).set(1);
     }
 
     /// Records the result and time of a reload attempt.
+    #[deprecated(note = "reloaded=>record_reload")]
     pub fn reloaded(&self, succeeded: bool, now: Timestamp) {
         let status = if succeeded { "success" } else { "failure" };
-        let labels = Reload { status, apiserver_id_hash: self.server.clone() };
+        let labels = ReloadLabels { status, apiserver_id_hash: self.server_hash.clone() };
         self.reloads.get_or_create(&labels).inc();
         self.reloaded_at.get_or_create(&labels).set(now.as_millisecond() as f64 / 1000.0);
     }

@@ -24,20 +24,20 @@ use crate::request::RequestInfo;
 
 /// kube-apiserver's latency buckets, in seconds. The SLI histogram starts at the third bucket, 50
 /// ms.
-pub(super) const SECONDS: [f64; 23] = [
+pub(super) const LATENCY_BUCKETS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0,
     10.0, 15.0, 20.0, 30.0, 45.0, 60.0,
 ];
 /// Response size buckets, in bytes.
-const BYTES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
+const SIZE_BUCKETS: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 /// Prefix of the server-side apply media types.
-const APPLY: &str = "application/apply-patch";
+const APPLY_MEDIA_TYPE_PREFIX: &str = "application/apply-patch";
 /// Resources that are deprecated in Kubernetes v1.36.
 const DEPRECATED: [ResourceKey; 2] = [ENDPOINTS, COMPONENT_STATUSES];
 /// Timeout for querying the store's size.
-const STORE_DEADLINE: Duration = Duration::from_secs(1);
+const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Subresources reported with the verb `CONNECT`.
-const CONNECTIONS: [&str; 5] = ["log", "exec", "portforward", "attach", "proxy"];
+const CONNECT_SUBRESOURCES: [&str; 5] = ["log", "exec", "portforward", "attach", "proxy"];
 
 /// Labels shared by the request metrics.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
@@ -62,18 +62,18 @@ struct RequestLabels {
 struct ResponseLabels {
     code: u16,
     #[prometheus(flatten)]
-    asked: RequestLabels,
+    labels: RequestLabels,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Terminated {
+struct TerminationLabels {
     code: u16,
     #[prometheus(flatten)]
     request: Labels,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Deprecated {
+struct DeprecatedLabels {
     group: String,
     removed_release: &'static str,
     resource: String,
@@ -82,68 +82,71 @@ struct Deprecated {
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Cluster {
+struct StorageLabels {
     storage_cluster_id: &'static str,
 }
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
-struct Kind {
+struct InFlightLabels {
     request_kind: &'static str,
 }
 
 pub struct Requests {
-    answers: Family<ResponseLabels, Counter>,
+    responses: Family<ResponseLabels, Counter>,
     seconds: Family<RequestLabels, Histogram>,
     sli_seconds: Family<Labels, Histogram>,
     bytes: Family<Labels, Histogram>,
     long_running: Family<Labels, Gauge>,
-    terminations: Family<Terminated, Counter>,
-    deprecated: Family<Deprecated, Gauge>,
+    terminations: Family<TerminationLabels, Counter>,
+    deprecated: Family<DeprecatedLabels, Gauge>,
     storage_bytes: Gauge,
-    changing: Gauge,
-    reading: Gauge,
+    mutating_in_flight: Gauge,
+    read_only_in_flight: Gauge,
     panics: Counter,
-    known: RwLock<HashMap<RequestLabels, Arc<Series>, ahash::RandomState>>,
+    series_cache: RwLock<HashMap<RequestLabels, Arc<Series>, ahash::RandomState>>,
 }
 
 /// Cached metric handles for one label set.
 pub struct Series {
-    asked: RequestLabels,
-    seconds: OnceLock<Seconds>,
+    labels: RequestLabels,
+    seconds: OnceLock<Latencies>,
     bytes: OnceLock<Histogram>,
-    answers: Mutex<Vec<(u16, Counter)>>,
+    responses: Mutex<Vec<(u16, Counter)>>,
 }
 
 /// Latency histograms of one label set.
-struct Seconds {
-    all: Histogram,
+struct Latencies {
+    total: Histogram,
     /// `None` for dry runs, which the SLI excludes.
     sli: Option<Histogram>,
 }
 
 impl Requests {
     pub fn register(registry: &mut Registry) -> Self {
-        let in_flight = Family::<Kind, Gauge>::default();
-        let gauge = |request_kind| in_flight.get_or_create(&Kind { request_kind }).clone();
-        let storage = Family::<Cluster, Gauge>::default();
+        let in_flight = Family::<InFlightLabels, Gauge>::default();
+        let gauge =
+            |request_kind| in_flight.get_or_create(&InFlightLabels { request_kind }).clone();
+        let storage = Family::<StorageLabels, Gauge>::default();
         let metrics = Self {
-            answers: Family::default(),
-            seconds: histograms(|| Histogram::new(SECONDS)),
-            sli_seconds: histograms(|| Histogram::new(SECONDS.into_iter().skip(2))),
-            bytes: histograms(|| Histogram::new(BYTES)),
+            responses: Family::default(),
+            seconds: histograms(|| Histogram::new(LATENCY_BUCKETS)),
+            sli_seconds: histograms(|| Histogram::new(LATENCY_BUCKETS.into_iter().skip(2))),
+            bytes: histograms(|| Histogram::new(SIZE_BUCKETS)),
             long_running: Family::default(),
             terminations: Family::default(),
             deprecated: Family::default(),
-            storage_bytes: storage.get_or_create(&Cluster { storage_cluster_id: "etcd-0" }).clone(),
-            changing: gauge("mutating"),
-            reading: gauge("readOnly"),
+            storage_bytes: storage
+                .get_or_create(&StorageLabels { storage_cluster_id: "etcd-0" })
+                .clone(),
+            mutating_in_flight: gauge("mutating"),
+            read_only_in_flight: gauge("readOnly"),
             panics: Counter::default(),
-            known: RwLock::default(),
+            series_cache: RwLock::default(),
         };
         registry.register(
             "apiserver_request",
             "Requests by verb, resource and response code",
-            metrics.answers.clone(),
+            metrics.responses.clone(),
         );
         registry.register(
             "apiserver_request_duration_seconds",
@@ -190,14 +193,15 @@ impl Requests {
 
     /// Returns a request's series. Unserved resources get empty labels, so that clients cannot
     /// inflate cardinality.
+    #[deprecated(note = "of=>series")]
     pub(crate) fn of(
         &self,
         info: &RequestInfo,
         headers: &HeaderMap,
         is_served: bool,
     ) -> Arc<Series> {
-        let labels = RequestLabels::of(info, headers, is_served);
-        if let Some(series) = self.known.read().get(&labels) {
+        let labels = RequestLabels::new(info, headers, is_served);
+        if let Some(series) = self.series_cache.read().get(&labels) {
             return Arc::clone(series);
         }
         let request = &labels.request;
@@ -207,7 +211,7 @@ impl Requests {
         }) {
             let Labels { group, resource, subresource, version, .. } = request.clone();
             self.deprecated
-                .get_or_create(&Deprecated {
+                .get_or_create(&DeprecatedLabels {
                     group,
                     removed_release: "",
                     resource,
@@ -219,33 +223,34 @@ impl Requests {
         let new = || {
             let seconds = OnceLock::new();
             let bytes = OnceLock::new();
-            Arc::new(Series { asked: labels.clone(), seconds, bytes, answers: Mutex::default() })
+            Arc::new(Series { labels: labels.clone(), seconds, bytes, responses: Mutex::default() })
         };
-        Arc::clone(self.known.write().entry(labels.clone()).or_insert_with(new))
+        Arc::clone(self.series_cache.write().entry(labels.clone()).or_insert_with(new))
     }
 
     /// Records a response as it starts. `bytes` is its length, if known.
+    #[deprecated(note = "count=>observe")]
     pub(crate) fn count(
         &self,
         series: &Series,
         code: StatusCode,
-        took: Duration,
+        latency: Duration,
         bytes: Option<u64>,
     ) {
-        let request = &series.asked.request;
+        let request = &series.labels.request;
         // The client determines a watch's duration, so it has no meaningful latency.
         if request.verb != "WATCH" {
-            let seconds = series.seconds.get_or_init(|| Seconds {
-                all: self.seconds.get_or_create(&series.asked).clone(),
+            let seconds = series.seconds.get_or_init(|| Latencies {
+                total: self.seconds.get_or_create(&series.labels).clone(),
                 sli: series
-                    .asked
+                    .labels
                     .dry_run
                     .is_empty()
                     .then(|| self.sli_seconds.get_or_create(request).clone()),
             });
-            seconds.all.observe(took.as_secs_f64());
+            seconds.total.observe(latency.as_secs_f64());
             if let Some(sli) = &seconds.sli {
-                sli.observe(took.as_secs_f64());
+                sli.observe(latency.as_secs_f64());
             }
         }
         if let Some(bytes) = bytes.filter(|_| matches!(request.verb, "GET" | "LIST")) {
@@ -256,39 +261,43 @@ impl Requests {
                 .observe(bytes as f64);
         }
         let code = code.as_u16();
-        let mut answers = series.answers.lock();
-        if let Some((_, counter)) = answers.iter().find(|(known, _)| *known == code) {
+        let mut responses = series.responses.lock();
+        if let Some((_, counter)) = responses.iter().find(|(cached_code, _)| *cached_code == code) {
             counter.inc();
             return;
         }
-        let labels = ResponseLabels { code, asked: series.asked.clone() };
-        let counter = self.answers.get_or_create(&labels).clone();
+        let labels = ResponseLabels { code, labels: series.labels.clone() };
+        let counter = self.responses.get_or_create(&labels).clone();
         counter.inc();
-        answers.push((code, counter));
+        responses.push((code, counter));
     }
 
     /// Counts a request as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self, info: &RequestInfo) -> InFlight {
-        let reads = matches!(info.verb.as_str(), "get" | "list" | "watch");
-        InFlight::begin(if reads { &self.reading } else { &self.changing })
+        let is_read_only = matches!(info.verb.as_str(), "get" | "list" | "watch");
+        InFlight::begin(if is_read_only {
+            &self.read_only_in_flight
+        } else {
+            &self.mutating_in_flight
+        })
     }
 
     /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
         InFlight::begin(
-            &self.long_running.get_or_create(&RequestLabels::of(info, headers, true).request),
+            &self.long_running.get_or_create(&RequestLabels::new(info, headers, true).request),
         )
     }
 
     /// Counts a request that was rejected or aborted to protect the server.
     pub(crate) fn count_termination(&self, series: &Series, code: u16) {
-        let labels = Terminated { code, request: series.asked.request.clone() };
+        let labels = TerminationLabels { code, request: series.labels.request.clone() };
         self.terminations.get_or_create(&labels).inc();
     }
 
     /// Updates the store size gauge. Keeps the previous value on error or timeout.
     pub(crate) async fn set_storage_bytes(&self, kv: &dyn Kv) {
-        if let Ok(Ok(status)) = tokio::time::timeout(STORE_DEADLINE, kv.status()).await {
+        if let Ok(Ok(status)) = tokio::time::timeout(STORE_TIMEOUT, kv.status()).await {
             self.storage_bytes.set(status.db_size);
         }
     }
@@ -299,23 +308,27 @@ impl Requests {
 }
 
 impl RequestLabels {
-    fn of(info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Self {
-        let part = |text: &str| if is_served { text.to_owned() } else { String::new() };
+    fn new(info: &RequestInfo, headers: &HeaderMap, is_served: bool) -> Self {
+        let label_value = |text: &str| if is_served { text.to_owned() } else { String::new() };
         let scope = match info {
             info if !info.name.is_empty() || info.verb == "create" => "resource",
             info if !info.namespace.is_empty() => "namespace",
             info if info.is_resource => "cluster",
             _ => "",
         };
-        let health = matches!(info.path.as_str(), "/healthz" | "/livez" | "/readyz");
+        let is_health_check = matches!(info.path.as_str(), "/healthz" | "/livez" | "/readyz");
         let request = Labels {
             component: "apiserver",
-            group: part(&info.group),
-            resource: part(&info.resource),
+            group: label_value(&info.group),
+            resource: label_value(&info.resource),
             scope,
-            subresource: if health { info.path.clone() } else { part(&info.subresource) },
+            subresource: if is_health_check {
+                info.path.clone()
+            } else {
+                label_value(&info.subresource)
+            },
             verb: verb(info, headers),
-            version: part(&info.version),
+            version: label_value(&info.version),
         };
         Self { dry_run: if info.parameter("dryRun").is_empty() { "" } else { "All" }, request }
     }
@@ -323,18 +336,18 @@ impl RequestLabels {
 
 /// kube-apiserver's `verb` label, which is usually the HTTP method.
 fn verb(info: &RequestInfo, headers: &HeaderMap) -> &'static str {
-    if info.is_resource && CONNECTIONS.contains(&info.subresource.as_str()) {
+    if info.is_resource && CONNECT_SUBRESOURCES.contains(&info.subresource.as_str()) {
         return "CONNECT";
     }
-    let applies = || {
+    let is_apply = || {
         headers
             .get(header::CONTENT_TYPE)
-            .is_some_and(|media| media.as_bytes().starts_with(APPLY.as_bytes()))
+            .is_some_and(|media| media.as_bytes().starts_with(APPLY_MEDIA_TYPE_PREFIX.as_bytes()))
     };
     match (info.verb.as_str(), &info.method) {
         ("watch", _) => "WATCH",
         ("list", _) => "LIST",
-        ("patch", _) if applies() => "APPLY",
+        ("patch", _) if is_apply() => "APPLY",
         (_, &Method::GET | &Method::HEAD) => "GET",
         (_, &Method::POST) => "POST",
         (_, &Method::PUT) => "PUT",

@@ -11,7 +11,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::requests::SECONDS;
+use super::requests::LATENCY_BUCKETS;
 
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 struct Labels {
@@ -23,7 +23,7 @@ struct Labels {
 static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static DURATIONS: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| histograms(|| Histogram::new(SECONDS)));
+    LazyLock::new(|| histograms(|| Histogram::new(LATENCY_BUCKETS)));
 
 pub fn register(registry: &mut Registry) {
     registry.register(
@@ -43,15 +43,15 @@ pub fn register(registry: &mut Registry) {
 pub async fn timed<T, E>(
     operation: &'static str,
     resource: &Resource,
-    answer: impl Future<Output = Result<T, E>>,
+    request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let began = Instant::now();
-    let answer = answer.await;
+    let started_at = Instant::now();
+    let request = request.await;
     let labels = Labels { group: resource.key.group, operation, resource: resource.key.plural };
     REQUESTS.get_or_create(&labels).inc();
-    DURATIONS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
-    if answer.is_err() {
+    DURATIONS.get_or_create(&labels).observe(started_at.elapsed().as_secs_f64());
+    if request.is_err() {
         ERRORS.get_or_create(&labels).inc();
     }
-    answer
+    request
 }

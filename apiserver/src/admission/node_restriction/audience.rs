@@ -2,6 +2,7 @@
 //! pod's volumes references it, or if the node is authorized for it with the verb
 //! `request-serviceaccounts-token-audience`.
 
+use anyhow::{Context as _, bail};
 use kontiki_api::{
     object::{Pointer, meta, text},
     resources::{CSI_DRIVERS, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, ResourceKey},
@@ -37,17 +38,17 @@ pub async fn check(
         [audience] => audience,
         _ => return Err(request.forbidden("node may only request 0 or 1 audiences")),
     };
-    let is_named = is_named(context, request.namespace, pod, audience).await;
-    if is_named.is_err() {
+    let is_referenced = references_audience(context, request.namespace, pod, audience).await;
+    if is_referenced.is_err() {
         // A lookup that failed for lack of a quorum is not a denial.
         context.storage.catch_up().await?;
     }
-    if is_named.map_err(|why| {
-        request.forbidden(format!("error validating audience {audience:?}: {why}"))
+    if is_referenced.map_err(|error| {
+        request.forbidden(format!("error validating audience {audience:?}: {error:#}"))
     })? {
         return Ok(());
     }
-    let wanted = Attributes {
+    let attributes = Attributes {
         verb: "request-serviceaccounts-token-audience".into(),
         version: "v1".into(),
         namespace: request.namespace.to_owned(),
@@ -56,7 +57,7 @@ pub async fn check(
         ..Attributes::default()
     };
     let node = &request.user.name;
-    let why = match context.access.decide(request.user, &wanted).await? {
+    let message = match context.access.decide(request.user, &attributes).await? {
         Decision::Allow(_) => return Ok(()),
         Decision::NoOpinion(_) | Decision::Deny(_) => {
             format!("{node} is not authorized to request tokens for this audience")
@@ -68,7 +69,7 @@ pub async fn check(
             )
         }
     };
-    Err(request.forbidden(format!("audience {audience:?} not found in pod spec volume, {why}")))
+    Err(request.forbidden(format!("audience {audience:?} not found in pod spec volume, {message}")))
 }
 
 fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
@@ -77,43 +78,48 @@ fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value
 
 /// Whether a pod volume references `audience`, in a projected token or in its CSIDriver's
 /// `tokenRequests`.
-async fn is_named(
+async fn references_audience(
     context: &Context,
     namespace: &str,
     pod: &Value,
     audience: &str,
-) -> Result<bool, String> {
-    let is_meant = |token: &Value| text(token, "/audience") == audience;
+) -> anyhow::Result<bool> {
+    let has_audience = |token: &Value| text(token, "/audience") == audience;
     let mut errors: Vec<String> = Vec::new();
     for volume in items(pod, "/spec/volumes") {
         if items(volume, "/projected/sources")
             .filter_map(|source| source.get("serviceAccountToken"))
-            .any(is_meant)
+            .any(has_audience)
         {
             return Ok(true);
         }
-        match driver(context, namespace, pod, volume).await {
-            Ok(Some(driver)) if items(&driver, "/spec/tokenRequests").any(is_meant) => {
+        match find_csi_driver(context, namespace, pod, volume).await {
+            Ok(Some(driver)) if items(&driver, "/spec/tokenRequests").any(has_audience) => {
                 return Ok(true);
             }
-            Err(error) if !errors.contains(&error) => errors.push(error),
-            _ => {}
+            Ok(_) => {}
+            Err(error) => {
+                let message = format!("{error:#}");
+                if !errors.contains(&message) {
+                    errors.push(message);
+                }
+            }
         }
     }
     match errors.as_slice() {
         [] => Ok(false),
-        [one] => Err(one.clone()),
-        several => Err(format!("[{}]", several.join(", "))),
+        [message] => bail!("{message}"),
+        messages => bail!("[{}]", messages.join(", ")),
     }
 }
 
 /// The CSIDriver of a volume, if it has one.
-async fn driver(
+async fn find_csi_driver(
     context: &Context,
     namespace: &str,
     pod: &Value,
     volume: &Value,
-) -> Result<Option<Value>, String> {
+) -> anyhow::Result<Option<Value>> {
     let claim = match text(volume, "/persistentVolumeClaim/claimName") {
         "" if volume.get("ephemeral").is_some() => {
             format!("{}-{}", meta::name(pod), text(volume, "/name"))
@@ -123,46 +129,51 @@ async fn driver(
     let driver = if claim.is_empty() {
         driver_name(volume).to_owned()
     } else {
-        let claim =
-            find(context, &PERSISTENT_VOLUME_CLAIMS, "persistentvolumeclaim", namespace, &claim)
-                .await?;
+        let claim = get_object(
+            context,
+            &PERSISTENT_VOLUME_CLAIMS,
+            "persistentvolumeclaim",
+            namespace,
+            &claim,
+        )
+        .await?;
         let volume = text(&claim, "/spec/volumeName");
         driver_name(
-            &find(context, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"],
+            &get_object(context, &PERSISTENT_VOLUMES, "persistentvolume", "", volume).await?["spec"],
         )
         .to_owned()
     };
     if driver.is_empty() {
         return Ok(None);
     }
-    find(context, &CSI_DRIVERS, "csidriver.storage.k8s.io", "", &driver).await.map(Some)
+    get_object(context, &CSI_DRIVERS, "csidriver.storage.k8s.io", "", &driver).await.map(Some)
 }
 
 /// The CSI driver that a volume source specifies or is migrated to; empty if there is none.
 fn driver_name(source: &Value) -> &str {
-    let is_there = |kind: &str| source.get(kind).is_some_and(Value::is_object);
+    let has_source = |kind: &str| source.get(kind).is_some_and(Value::is_object);
     match text(source, "/csi/driver") {
         "" => MIGRATED_DRIVERS
             .into_iter()
-            .find(|(kind, _)| is_there(kind))
+            .find(|(kind, _)| has_source(kind))
             .map_or("", |(_, driver)| driver),
         driver => driver,
     }
 }
 
-async fn find(
+async fn get_object(
     context: &Context,
     key: &ResourceKey,
     kind: &str,
     namespace: &str,
     name: &str,
-) -> Result<Value, String> {
-    let found = if name.is_empty() {
+) -> anyhow::Result<Value> {
+    let object = if name.is_empty() {
         Ok(None)
     } else {
         lookup::find(&context.storage, key, namespace, name).await
     };
-    found.map_err(|status| status.message)?.ok_or_else(|| format!("{kind} {name:?} not found"))
+    object?.with_context(|| format!("{kind} {name:?} not found"))
 }
 
 #[cfg(test)]
@@ -180,8 +191,9 @@ mod tests {
         let handle = testing::server().await;
         let admin = UserInfo::authenticated("admin", ["system:masters"]);
         let create = async |path: &str, object: Value| {
-            let (code, answer) = testing::call(&handle, &admin, Method::POST, path, &object).await;
-            assert_eq!(code.as_u16(), 201, "{answer}");
+            let (code, response) =
+                testing::call(&handle, &admin, Method::POST, path, &object).await;
+            assert_eq!(code.as_u16(), 201, "{response}");
         };
         let driver = json!({
             "metadata": {"name": "disks"},
@@ -231,7 +243,7 @@ mod tests {
             "metadata": {"name": "p"},
             "spec": {"volumes": [vault, {"name": "d", "csi": {"driver": "disks"}}, share]},
         });
-        for (audiences, refused) in [
+        for (audiences, rejection) in [
             (json!(["vault"]), None),
             (json!(["cloud"]), None),
             (json!(["azure"]), None),
@@ -247,19 +259,19 @@ mod tests {
             (json!(["vault", "cloud"]), Some("node may only request 0 or 1 audiences")),
         ] {
             let token = json!({"spec": {"audiences": audiences}});
-            let answer = check(handle.server().admission.context(), &request, &token, &pod)
+            let response = check(handle.server().admission.context(), &request, &token, &pod)
                 .await
                 .map_err(|status| status.message);
-            match refused {
-                None => assert_eq!(answer, Ok(()), "{audiences}"),
-                Some(why) => assert!(
-                    answer.as_ref().is_err_and(|reported| reported.contains(why)),
-                    "{audiences}: {answer:?}"
+            match rejection {
+                None => assert_eq!(response, Ok(()), "{audiences}"),
+                Some(message) => assert!(
+                    response.as_ref().is_err_and(|reported| reported.contains(message)),
+                    "{audiences}: {response:?}"
                 ),
             }
         }
         pod["spec"]["volumes"][1]["csi"]["driver"] = json!("gone");
-        let refused = check(
+        let rejection = check(
             handle.server().admission.context(),
             &request,
             &json!({"spec": {"audiences": ["registry"]}}),
@@ -267,8 +279,8 @@ mod tests {
         )
         .await
         .unwrap_err();
-        let why =
+        let message =
             "error validating audience \"registry\": csidriver.storage.k8s.io \"gone\" not found";
-        assert!(refused.message.ends_with(why), "{refused}");
+        assert!(rejection.message.ends_with(message), "{rejection}");
     }
 }

@@ -18,9 +18,9 @@ use super::{Context, Operation, Plugin, Request, lookup};
 use crate::auth::user;
 
 /// Namespace of the nodes' leases.
-const LEASES: &str = "kube-node-lease";
+const LEASE_NAMESPACE: &str = "kube-node-lease";
 /// The fields that the checks of an Eviction or a TokenRequest read from its pod.
-const BOUND_POD: Parts<'static> =
+const BOUND_POD_FIELDS: Parts<'static> =
     Parts::Only(&[&["metadata.name", "metadata.uid", "spec.nodeName", "spec.volumes"]]);
 
 pub struct NodeRestriction;
@@ -57,17 +57,18 @@ impl Plugin for NodeRestriction {
             }
             None => None,
         };
-        let pod = pod.map(|pod| pod.encoded.parts(BOUND_POD));
-        let itself = match request.operation {
+        let pod = pod.map(|pod| pod.encoded.parts(BOUND_POD_FIELDS));
+        let node_object = match request.operation {
             Operation::Create if request.is(&PODS) => {
                 lookup::find(&context.storage, &NODES, "", node).await?
             }
             _ => None,
         };
-        let facts = NodeContext { node, pod: pod.as_ref(), itself: itself.as_ref() };
-        facts.check(request, object, old).map_err(|refusal| match refusal {
-            Refusal::Forbidden(why) => request.forbidden(why),
-            Refusal::NotFound(resource, name) => Status::not_found("", resource, &name),
+        let node_context =
+            NodeContext { node, pod: pod.as_ref(), node_object: node_object.as_ref() };
+        node_context.check(request, object, old).map_err(|rejection| match rejection {
+            Rejection::Forbidden(message) => request.forbidden(message),
+            Rejection::NotFound(resource, name) => Status::not_found("", resource, &name),
         })?;
         match &pod {
             Some(pod) if request.subresource == "token" => {
@@ -95,36 +96,36 @@ struct NodeContext<'a> {
     /// The pod that [`bound_pod`] names.
     pod: Option<&'a Value>,
     /// The requester's Node object.
-    itself: Option<&'a Value>,
+    node_object: Option<&'a Value>,
 }
 
 /// The reason for rejecting a node's request.
 #[derive(Debug, PartialEq, Eq)]
-enum Refusal {
+enum Rejection {
     Forbidden(String),
     NotFound(&'static str, String),
 }
 
-fn forbid(why: impl Into<String>) -> Result<(), Refusal> {
-    Err(Refusal::Forbidden(why.into()))
+fn forbid(message: impl Into<String>) -> Result<(), Rejection> {
+    Err(Rejection::Forbidden(message.into()))
 }
 
 impl NodeContext<'_> {
-    fn check(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Refusal> {
+    fn check(&self, request: &Request<'_>, object: &Value, old: &Value) -> Result<(), Rejection> {
         let node = self.node;
         let key = &request.resource.key;
-        let part = request.subresource;
+        let subresource = request.subresource;
         match (key.group, key.plural) {
             ("", "pods") => self.check_pod(request, object, old),
             ("", "nodes") => node::check(node, request, object, old),
-            ("", "persistentvolumeclaims") if part == "status" => {
+            ("", "persistentvolumeclaims") if subresource == "status" => {
                 self.check_claim_status(request, object, old)
             }
             ("", "persistentvolumeclaims") => forbid("may only update PVC status"),
-            ("", "serviceaccounts") if part == "token" => self.check_token(request, object),
-            ("coordination.k8s.io", "leases") if request.namespace != LEASES => {
-                forbid(format!("can only access leases in the {LEASES:?} system namespace"))
-            }
+            ("", "serviceaccounts") if subresource == "token" => self.check_token(request, object),
+            ("coordination.k8s.io", "leases") if request.namespace != LEASE_NAMESPACE => forbid(
+                format!("can only access leases in the {LEASE_NAMESPACE:?} system namespace"),
+            ),
             ("coordination.k8s.io", "leases") if request.name != node => {
                 forbid("can only access node lease with the same name as the requesting node")
             }
@@ -144,7 +145,7 @@ impl NodeContext<'_> {
         request: &Request<'_>,
         object: &Value,
         old: &Value,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let (slice, verb) = match request.operation {
             Operation::Create => (object, "create"),
             Operation::Delete => (old, "delete"),
@@ -163,13 +164,13 @@ impl NodeContext<'_> {
         request: &Request<'_>,
         object: &Value,
         old: &Value,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         if request.operation != Operation::Update {
             return forbid(format!("unexpected operation {:?}", request.operation.name()));
         }
-        let rest = |claim: &Value| {
+        let protected_fields = |claim: &Value| {
             let mut claim = claim.clone();
-            for (holder, fields) in [
+            for (section, fields) in [
                 ("metadata", &["resourceVersion", "managedFields"][..]),
                 (
                     "status",
@@ -177,13 +178,13 @@ impl NodeContext<'_> {
                         [..],
                 ),
             ] {
-                if let Some(holder) = claim.get_mut(holder).and_then(Value::as_object_mut) {
-                    holder.retain(|name, _| !fields.contains(&name.as_str()));
+                if let Some(section) = claim.get_mut(section).and_then(Value::as_object_mut) {
+                    section.retain(|name, _| !fields.contains(&name.as_str()));
                 }
             }
             claim
         };
-        if rest(object) == rest(old) {
+        if protected_fields(object) == protected_fields(old) {
             return Ok(());
         }
         forbid(format!(
@@ -194,7 +195,7 @@ impl NodeContext<'_> {
     }
 
     /// A node may request only tokens that are bound to its own pods.
-    fn check_token(&self, request: &Request<'_>, object: &Value) -> Result<(), Refusal> {
+    fn check_token(&self, request: &Request<'_>, object: &Value) -> Result<(), Rejection> {
         if request.operation != Operation::Create {
             return Ok(());
         }
@@ -208,7 +209,7 @@ impl NodeContext<'_> {
             return forbid("node requested token with a pod binding without a uid");
         }
         let Some(pod) = self.pod else {
-            return Err(Refusal::NotFound("pods", reference("name").to_owned()));
+            return Err(Rejection::NotFound("pods", reference("name").to_owned()));
         };
         if reference("uid") != text(pod, "/metadata/uid") {
             return forbid(format!(
@@ -224,11 +225,11 @@ impl NodeContext<'_> {
     }
 
     /// A node may request kubelet certificates only for its own name.
-    fn check_certificate(&self, request: &Request<'_>, object: &Value) -> Result<(), Refusal> {
-        let kubelets =
+    fn check_certificate(&self, request: &Request<'_>, object: &Value) -> Result<(), Rejection> {
+        let kubelet_signers =
             ["kubernetes.io/kubelet-serving", "kubernetes.io/kube-apiserver-client-kubelet"];
         if request.operation != Operation::Create
-            || !kubelets.contains(&text(object, "/spec/signerName"))
+            || !kubelet_signers.contains(&text(object, "/spec/signerName"))
         {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use kontiki_api::object::Pointer;
 use serde_json::Value;
 
-use super::{Refusal, forbid};
+use super::{Rejection, forbid};
 use crate::admission::{Operation, Request};
 
 const KUBELET_LABELS: [&str; 11] = [
@@ -30,30 +30,31 @@ pub fn check(
     request: &Request<'_>,
     object: &Value,
     old: &Value,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     if request.name != node {
         return forbid(format!("node {node:?} is not allowed to modify node {:?}", request.name));
     }
     let changed = |pointer: &str| {
         let read = |value: &Value| value.at(pointer).filter(|value| !value.is_null()).cloned();
-        let empty = |value: &Option<Value>| {
+        let is_empty = |value: &Option<Value>| {
             value.as_ref().is_none_or(|value| value.as_array().is_some_and(Vec::is_empty))
         };
         let new = read(object);
         let old = read(old);
-        new != old && !(empty(&new) && empty(&old))
+        new != old && !(is_empty(&new) && is_empty(&old))
     };
     let labels = forbidden_labels(object, old);
-    let list = || labels.iter().copied().collect::<Vec<_>>().join(", ");
-    let is_configured = object.at("/spec/configSource").is_some_and(|source| !source.is_null());
+    let label_list = || labels.iter().copied().collect::<Vec<_>>().join(", ");
+    let has_config_source = object.at("/spec/configSource").is_some_and(|source| !source.is_null());
     match request.operation {
-        Operation::Create if is_configured => forbid(format!(
+        Operation::Create if has_config_source => forbid(format!(
             "node {node:?} is not allowed to create pods with a non-nil configSource"
         )),
-        Operation::Create if !labels.is_empty() => {
-            forbid(format!("node {node:?} is not allowed to set the following labels: {}", list()))
-        }
-        Operation::Update if is_configured && changed("/spec/configSource") => forbid(format!(
+        Operation::Create if !labels.is_empty() => forbid(format!(
+            "node {node:?} is not allowed to set the following labels: {}",
+            label_list()
+        )),
+        Operation::Update if has_config_source && changed("/spec/configSource") => forbid(format!(
             "node {node:?} is not allowed to update configSource to a new non-nil configSource"
         )),
         Operation::Update if changed("/spec/taints") => {
@@ -63,7 +64,7 @@ pub fn check(
             forbid(format!("node {node:?} is not allowed to modify ownerReferences"))
         }
         Operation::Update if !labels.is_empty() => {
-            forbid(format!("is not allowed to modify labels: {}", list()))
+            forbid(format!("is not allowed to modify labels: {}", label_list()))
         }
         _ => Ok(()),
     }
@@ -91,6 +92,8 @@ fn is_forbidden(label: &str) -> bool {
         namespace == domain
             || namespace.strip_suffix(domain).is_some_and(|rest| rest.ends_with('.'))
     };
-    let kubelets = KUBELET_LABELS.contains(&label) || KUBELET_NAMESPACES.into_iter().any(within);
-    within(RESTRICTED_NAMESPACE) || (within("kubernetes.io") || within("k8s.io")) && !kubelets
+    let is_kubelet_label =
+        KUBELET_LABELS.contains(&label) || KUBELET_NAMESPACES.into_iter().any(within);
+    within(RESTRICTED_NAMESPACE)
+        || (within("kubernetes.io") || within("k8s.io")) && !is_kubelet_label
 }

@@ -4,10 +4,10 @@
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;
 
-use super::{NodeContext, Refusal, forbid};
-use crate::admission::{Operation, Request, service_account::names_secrets};
+use super::{NodeContext, Rejection, forbid};
+use crate::admission::{Operation, Request, service_account::references_secrets};
 
-const MIRROR: &str = "kubernetes.io/config.mirror";
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 impl NodeContext<'_> {
     pub(super) fn check_pod(
@@ -15,12 +15,12 @@ impl NodeContext<'_> {
         request: &Request<'_>,
         object: &Value,
         old: &Value,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), Rejection> {
         let node = self.node;
-        let own = |pod: &Value| text(pod, "/spec/nodeName") == node;
+        let is_on_node = |pod: &Value| text(pod, "/spec/nodeName") == node;
         match (request.subresource, request.operation) {
             ("", Operation::Create) => self.check_mirror(object),
-            ("", Operation::Delete) if own(old) => Ok(()),
+            ("", Operation::Delete) if is_on_node(old) => Ok(()),
             ("", Operation::Delete) => forbid(format!(
                 "node {node:?} can only delete pods with spec.nodeName set to itself"
             )),
@@ -28,27 +28,28 @@ impl NodeContext<'_> {
                 "unexpected operation {:?}, node {node:?} can only create and delete mirror pods",
                 operation.name()
             )),
-            ("status", Operation::Update) if own(old) => self.check_status(object, old),
+            ("status", Operation::Update) if is_on_node(old) => self.check_status(object, old),
             ("status", Operation::Update) => forbid(format!(
                 "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
             )),
             ("eviction", Operation::Create) => match self.pod {
-                Some(pod) if own(pod) => Ok(()),
+                Some(pod) if is_on_node(pod) => Ok(()),
                 Some(_) => forbid(format!(
                     "node {node} can only evict pods with spec.nodeName set to itself"
                 )),
-                None => Err(Refusal::NotFound("pods", request.name.to_owned())),
+                None => Err(Rejection::NotFound("pods", request.name.to_owned())),
             },
             ("status" | "eviction", operation) => {
                 forbid(format!("unexpected operation {:?}", operation.name()))
             }
-            (part, _) => forbid(format!(
-                "unexpected pod subresource {part:?}, only 'status' and 'eviction' are allowed"
+            (subresource, _) => forbid(format!(
+                "unexpected pod subresource {subresource:?}, only 'status' and 'eviction' are \
+                 allowed"
             )),
         }
     }
 
-    fn check_status(&self, object: &Value, old: &Value) -> Result<(), Refusal> {
+    fn check_status(&self, object: &Value, old: &Value) -> Result<(), Rejection> {
         let labels = |pod: &Value| {
             meta::get(pod, "labels")
                 .and_then(Value::as_object)
@@ -58,15 +59,15 @@ impl NodeContext<'_> {
         if labels(object) != labels(old) {
             return forbid(format!("node {:?} cannot update labels through pod status", self.node));
         }
-        let list =
+        let field =
             |pod: &Value, pointer: &str| pod.at(pointer).filter(|value| !value.is_null()).cloned();
-        if list(object, "/status/resourceClaimStatuses")
-            != list(old, "/status/resourceClaimStatuses")
+        if field(object, "/status/resourceClaimStatuses")
+            != field(old, "/status/resourceClaimStatuses")
         {
             return forbid(format!("node {:?} cannot update resource claim statues", self.node));
         }
         let extended = "/status/extendedResourceClaimStatus";
-        if list(object, extended) != list(old, extended) {
+        if field(object, extended) != field(old, extended) {
             return forbid(format!(
                 "node {:?} cannot update extended resource claim status",
                 self.node
@@ -75,11 +76,12 @@ impl NodeContext<'_> {
         Ok(())
     }
 
-    fn check_mirror(&self, pod: &Value) -> Result<(), Refusal> {
+    fn check_mirror(&self, pod: &Value) -> Result<(), Rejection> {
         let node = self.node;
-        if meta::annotation(pod, MIRROR).is_none() {
+        if meta::annotation(pod, MIRROR_ANNOTATION).is_none() {
             return forbid(format!(
-                "pod does not have {MIRROR:?} annotation, node {node:?} can only create mirror pods"
+                "pod does not have {MIRROR_ANNOTATION:?} annotation, node {node:?} can only \
+                 create mirror pods"
             ));
         }
         if text(pod, "/spec/nodeName") != node {
@@ -96,7 +98,7 @@ impl NodeContext<'_> {
                     "node {node:?} can only create pods with an owner reference set to itself"
                 ));
             }
-            [one] => one,
+            [owner] => owner,
             _ => {
                 return forbid(format!(
                     "node {node:?} can only create pods with a single owner reference set to itself"
@@ -120,17 +122,17 @@ impl NodeContext<'_> {
                 "node {node:?} must not set blockOwnerDeletion on an owner reference"
             ));
         }
-        let Some(itself) = self.itself else {
-            return Err(Refusal::NotFound("nodes", node.to_owned()));
+        let Some(node_object) = self.node_object else {
+            return Err(Rejection::NotFound("nodes", node.to_owned()));
         };
         let expected = text(owner, "/uid");
-        let found = meta::uid(itself);
-        if expected != found {
-            return forbid(format!("node {node} UID mismatch: expected {expected} got {found}"));
+        let actual = meta::uid(node_object);
+        if expected != actual {
+            return forbid(format!("node {node} UID mismatch: expected {expected} got {actual}"));
         }
-        match referenced(pod) {
-            Some(what) => {
-                forbid(format!("node {node:?} can not create pods that reference {what}"))
+        match referenced_resource(pod) {
+            Some(resource) => {
+                forbid(format!("node {node:?} can not create pods that reference {resource}"))
             }
             None => Ok(()),
         }
@@ -138,8 +140,8 @@ impl NodeContext<'_> {
 }
 
 /// The first type of API resource that the pod references, if any.
-fn referenced(pod: &Value) -> Option<&'static str> {
-    let present =
+fn referenced_resource(pod: &Value) -> Option<&'static str> {
+    let has_field =
         |value: &Value, field: &str| value.get(field).is_some_and(|value| !value.is_null());
     if !text(pod, "/spec/serviceAccountName").is_empty() {
         return Some("serviceaccounts");
@@ -154,14 +156,15 @@ fn referenced(pod: &Value) -> Option<&'static str> {
         .collect();
     let in_environment = containers.iter().any(|container| {
         items(container, "env").iter().any(|entry| {
-            entry.get("valueFrom").is_some_and(|from| present(from, "configMapKeyRef"))
-        }) || items(container, "envFrom").iter().any(|entry| present(entry, "configMapRef"))
+            entry.get("valueFrom").is_some_and(|from| has_field(from, "configMapKeyRef"))
+        }) || items(container, "envFrom").iter().any(|entry| has_field(entry, "configMapRef"))
     });
     let in_volumes = items(spec, "volumes").iter().any(|volume| {
-        let names_one = |source: &Value| !text(source, "/configMap/name").is_empty();
-        names_one(volume) || items(&volume["projected"], "sources").iter().any(names_one)
+        let references_config_map = |source: &Value| !text(source, "/configMap/name").is_empty();
+        references_config_map(volume)
+            || items(&volume["projected"], "sources").iter().any(references_config_map)
     });
-    if names_secrets(pod) {
+    if references_secrets(pod) {
         return Some("secrets");
     }
     if in_environment || in_volumes {
@@ -186,15 +189,15 @@ fn referenced(pod: &Value) -> Option<&'static str> {
         ("clusterTrustBundle", "clustertrustbundles"),
         ("podCertificate", "podcertificates"),
     ];
-    let found = |value: &Value, table: &[(&str, &'static str)]| {
-        table.iter().find(|(field, _)| present(value, field)).map(|(_, what)| *what)
+    let find_resource = |value: &Value, table: &[(&str, &'static str)]| {
+        table.iter().find(|(field, _)| has_field(value, field)).map(|(_, resource)| *resource)
     };
     items(spec, "volumes").iter().find_map(|volume| {
         let sources = volume
             .get("projected")
             .map(|projected| items(projected, "sources"))
             .unwrap_or_default();
-        found(volume, &VOLUMES)
-            .or_else(|| sources.iter().find_map(|source| found(source, &SOURCES)))
+        find_resource(volume, &VOLUMES)
+            .or_else(|| sources.iter().find_map(|source| find_resource(source, &SOURCES)))
     })
 }

@@ -14,17 +14,17 @@ fn check(
     old: &Value,
 ) -> Result<(), String> {
     let user = UserInfo::authenticated("system:node:n", ["system:nodes"]);
-    let (group, plural, part) = path;
+    let (group, plural, subresource) = path;
     let resource = registry::find(group, "v1", plural).unwrap();
     let namespace = if plural == "leases" { "kube-node-lease" } else { "a" };
     let mut request = Request::new(&user, resource, operation, namespace, name);
-    request.subresource = part;
+    request.subresource = subresource;
     let pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {"nodeName": "n"}});
-    let itself = json!({"metadata": {"name": "n", "uid": "1"}});
-    let facts = NodeContext { node: "n", pod: Some(&pod), itself: Some(&itself) };
-    facts.check(&request, object, old).map_err(|refusal| match refusal {
-        Refusal::Forbidden(why) => why,
-        Refusal::NotFound(resource, name) => format!("{resource} {name} not found"),
+    let node_object = json!({"metadata": {"name": "n", "uid": "1"}});
+    let node_context = NodeContext { node: "n", pod: Some(&pod), node_object: Some(&node_object) };
+    node_context.check(&request, object, old).map_err(|rejection| match rejection {
+        Rejection::Forbidden(message) => message,
+        Rejection::NotFound(resource, name) => format!("{resource} {name} not found"),
     })
 }
 
@@ -32,8 +32,8 @@ fn check(
 fn node_may_write_only_its_own_node_lease_and_pods() {
     use Operation::{Create, Delete, Update};
     let none = Value::Null;
-    let mine = json!({"spec": {"nodeName": "n"}});
-    let others = json!({"spec": {"nodeName": "m"}});
+    let local_pod = json!({"spec": {"nodeName": "n"}});
+    let remote_pod = json!({"spec": {"nodeName": "m"}});
     let token = |uid: &str| {
         json!({
             "spec": {
@@ -69,29 +69,29 @@ fn node_may_write_only_its_own_node_lease_and_pods() {
             json!({}),
             Err("can only access node lease with the same name as the requesting node"),
         ),
-        (("", "pods", ""), Delete, "p", none.clone(), mine.clone(), Ok(())),
+        (("", "pods", ""), Delete, "p", none.clone(), local_pod.clone(), Ok(())),
         (
             ("", "pods", ""),
             Delete,
             "p",
             none.clone(),
-            others.clone(),
+            remote_pod.clone(),
             Err("node \"n\" can only delete pods with spec.nodeName set to itself"),
         ),
-        (("", "pods", "status"), Update, "p", mine.clone(), mine.clone(), Ok(())),
+        (("", "pods", "status"), Update, "p", local_pod.clone(), local_pod.clone(), Ok(())),
         (
             ("", "pods", "status"),
             Update,
             "p",
-            others.clone(),
-            others,
+            remote_pod.clone(),
+            remote_pod,
             Err("node \"n\" can only update pod status for pods with spec.nodeName set to itself"),
         ),
         (
             ("", "pods", ""),
             Create,
             "p",
-            mine,
+            local_pod,
             none.clone(),
             Err("pod does not have \"kubernetes.io/config.mirror\" annotation, node \"n\" can \
                  only create mirror pods"),
@@ -115,8 +115,8 @@ fn node_may_write_only_its_own_node_lease_and_pods() {
         ),
     ];
     for (path, operation, name, object, old, expected) in cases {
-        let found = check(path, operation, name, &object, &old);
-        assert_eq!(found, expected.map_err(str::to_owned), "{path:?} {operation:?} {name}");
+        let result = check(path, operation, name, &object, &old);
+        assert_eq!(result, expected.map_err(str::to_owned), "{path:?} {operation:?} {name}");
     }
 }
 
@@ -140,15 +140,17 @@ fn node_may_set_only_kubelet_and_unreserved_labels() {
     ] {
         assert_eq!(create(allowed), Ok(()), "{allowed}");
     }
-    for refused in [
+    for rejected in [
         "node-restriction.kubernetes.io/a",
         "x.node-restriction.kubernetes.io/a",
         "k8s.io/a",
         "node-role.kubernetes.io/x",
     ] {
         assert!(
-            create(refused).unwrap_err().ends_with(&format!("set the following labels: {refused}")),
-            "{refused}"
+            create(rejected)
+                .unwrap_err()
+                .ends_with(&format!("set the following labels: {rejected}")),
+            "{rejected}"
         );
     }
 }
@@ -156,17 +158,20 @@ fn node_may_set_only_kubelet_and_unreserved_labels() {
 #[test]
 fn node_cannot_set_config_source() {
     let node = |source: Value| json!({"metadata": {"name": "n"}, "spec": {"configSource": source}});
-    let some = node(json!({"configMap": {"name": "a"}}));
+    let with_source = node(json!({"configMap": {"name": "a"}}));
     let none = node(Value::Null);
     let write = |operation: Operation, new: &Value, old: &Value| {
         check(("", "nodes", ""), operation, "n", new, old).is_ok()
     };
     assert!(
-        !write(Operation::Create, &some, &Value::Null)
+        !write(Operation::Create, &with_source, &Value::Null)
             && write(Operation::Create, &none, &Value::Null)
     );
-    assert!(!write(Operation::Update, &some, &none) && write(Operation::Update, &some, &some));
-    assert!(write(Operation::Update, &none, &some));
+    assert!(
+        !write(Operation::Update, &with_source, &none)
+            && write(Operation::Update, &with_source, &with_source)
+    );
+    assert!(write(Operation::Update, &none, &with_source));
 }
 
 #[test]
@@ -188,20 +193,20 @@ fn mirror_pod_cannot_reference_api_objects() {
         json!({"projected": {"sources": [{"secret": {"name": "s"}}]}}),
         json!({"rbd": {"secretRef": {"name": "s"}}}),
     ] {
-        let refused = create(&pod(json!([source]), &owner)).unwrap_err();
-        assert_eq!(refused, "node \"n\" can not create pods that reference secrets");
+        let rejected = create(&pod(json!([source]), &owner)).unwrap_err();
+        assert_eq!(rejected, "node \"n\" can not create pods that reference secrets");
     }
     for source in [
         json!({"projected": {"sources": [{"configMap": {"name": "c"}}]}}),
         json!({"configMap": {"name": "c"}}),
     ] {
-        let refused = create(&pod(json!([source]), &owner)).unwrap_err();
-        assert_eq!(refused, "node \"n\" can not create pods that reference configmaps");
+        let rejected = create(&pod(json!([source]), &owner)).unwrap_err();
+        assert_eq!(rejected, "node \"n\" can not create pods that reference configmaps");
     }
-    let mut stranger = owner;
-    stranger["uid"] = json!("2");
+    let mut wrong_owner = owner;
+    wrong_owner["uid"] = json!("2");
     assert_eq!(
-        create(&pod(json!([]), &stranger)).unwrap_err(),
+        create(&pod(json!([]), &wrong_owner)).unwrap_err(),
         "node n UID mismatch: expected 2 got 1"
     );
 }

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::admission::{Context, Operation, Plugin, Request};
+use crate::admission::{ConfigurationError, Context, Operation, Plugin, Request};
 
 /// The scope of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-enum Type {
+enum LimitType {
     Server,
     Namespace,
     User,
@@ -26,7 +26,7 @@ enum Type {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Limit {
-    r#type: Type,
+    r#type: LimitType,
     /// Sustained rate, in Events per second.
     qps: u32,
     /// Capacity of the token bucket.
@@ -39,25 +39,27 @@ struct Limit {
 /// Configuration of `EventRateLimit`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Limits {
+pub struct EventRateLimits {
     #[serde(rename = "apiVersion")]
     version: String,
     kind: String,
     limits: Vec<Limit>,
 }
 
-impl Limits {
+impl EventRateLimits {
     /// Validates the configuration and returns the first error.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn validate(&self) -> Result<(), ConfigurationError> {
         if self.limits.is_empty() {
-            return Err("limits: Invalid value: []: must not be empty".to_owned());
+            return Err(ConfigurationError::Value(
+                "limits: Invalid value: []: must not be empty".to_owned(),
+            ));
         }
         for (index, limit) in self.limits.iter().enumerate() {
             for (field, value) in [("burst", limit.burst), ("qps", limit.qps)] {
                 if value == 0 {
-                    return Err(format!(
+                    return Err(ConfigurationError::Value(format!(
                         "limits[{index}].{field}: Invalid value: 0: must be positive"
-                    ));
+                    )));
                 }
             }
         }
@@ -65,27 +67,36 @@ impl Limits {
     }
 }
 
-/// A token bucket: the tokens that were left at time `at`.
 #[derive(Clone, Copy, Debug)]
 struct TokenBucket {
-    events: f64,
-    at: Instant,
+    tokens: f64,
+    refilled_at: Instant,
+}
+
+impl TokenBucket {
+    /// Takes one token if there is one, and returns whether it did.
+    fn try_take(&mut self) -> bool {
+        let has_token = self.tokens >= 1.0;
+        if has_token {
+            self.tokens -= 1.0;
+        }
+        has_token
+    }
 }
 
 impl Limit {
-    /// Tries to take one token. Returns whether it succeeded, and the updated bucket.
-    fn take(&self, left: Option<TokenBucket>, now: Instant) -> (bool, TokenBucket) {
-        let most = f64::from(self.burst);
-        let events = left.map_or(most, |left| {
-            let earned = now.saturating_duration_since(left.at).as_secs_f64() * f64::from(self.qps);
-            (left.events + earned).min(most)
+    /// Adds the tokens that have accrued since the last refill. A new bucket is full.
+    fn refill(&self, bucket: Option<TokenBucket>, now: Instant) -> TokenBucket {
+        let capacity = f64::from(self.burst);
+        let tokens = bucket.map_or(capacity, |bucket| {
+            let elapsed = now.saturating_duration_since(bucket.refilled_at);
+            (bucket.tokens + elapsed.as_secs_f64() * f64::from(self.qps)).min(capacity)
         });
-        let allowed = events >= 1.0;
-        (allowed, TokenBucket { events: if allowed { events - 1.0 } else { events }, at: now })
+        TokenBucket { tokens, refilled_at: now }
     }
 
     /// Time for an empty bucket to refill completely.
-    fn full_after(&self) -> Duration {
+    fn refill_time(&self) -> Duration {
         Duration::from_secs_f64(f64::from(self.burst) / f64::from(self.qps))
     }
 
@@ -100,7 +111,7 @@ pub struct EventRateLimit {
 
 impl EventRateLimit {
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
+    pub fn new(limits: EventRateLimits) -> Self {
         Self { limits: limits.limits.into_iter().map(|limit| (limit, Mutex::default())).collect() }
     }
 }
@@ -129,53 +140,55 @@ impl Plugin for EventRateLimit {
         _: &Value,
     ) -> Result<(), Status> {
         let now = Instant::now();
-        let mut reached = Vec::new();
-        for (limit, known) in &self.limits {
-            let key = key(limit.r#type, request, object);
-            let mut known = known.lock();
-            let (allowed, left) = limit.take(known.get(&key).copied(), now);
-            if !allowed {
-                reached.push(format!("limit reached on type {:?} for key {key}", limit.r#type));
+        let mut exceeded = Vec::new();
+        for (limit, buckets) in &self.limits {
+            let key = bucket_key(limit.r#type, request, object);
+            let mut buckets = buckets.lock();
+            let mut bucket = limit.refill(buckets.get(&key).copied(), now);
+            if !bucket.try_take() {
+                exceeded.push(format!("limit reached on type {:?} for key {key}", limit.r#type));
             }
             // Full buckets need no entry. If dropping them frees no space, evict an arbitrary one.
-            if known.len() >= limit.max_buckets() && !known.contains_key(&key) {
-                let full = limit.full_after();
-                known.retain(|_, left| now.saturating_duration_since(left.at) < full);
-                if known.len() >= limit.max_buckets()
-                    && let Some(any) = known.keys().next().cloned()
+            if buckets.len() >= limit.max_buckets() && !buckets.contains_key(&key) {
+                let refill_time = limit.refill_time();
+                buckets.retain(|_, bucket| {
+                    now.saturating_duration_since(bucket.refilled_at) < refill_time
+                });
+                if buckets.len() >= limit.max_buckets()
+                    && let Some(evicted) = buckets.keys().next().cloned()
                 {
-                    known.remove(&any);
+                    buckets.remove(&evicted);
                 }
             }
-            known.insert(key, left);
+            buckets.insert(key, bucket);
         }
-        let reached = match reached.as_slice() {
+        let exceeded = match exceeded.as_slice() {
             [] => return Ok(()),
-            [one] => one.clone(),
-            all => format!("[{}]", all.join(", ")),
+            [message] => message.clone(),
+            messages => format!("[{}]", messages.join(", ")),
         };
-        Err(Status::failure(429, "TooManyRequests", format!("Too many requests: {reached}")))
+        Err(Status::failure(429, "TooManyRequests", format!("Too many requests: {exceeded}")))
     }
 }
 
-fn key(of: Type, request: &Request<'_>, event: &Value) -> String {
-    match of {
-        Type::Server => String::new(),
-        Type::Namespace => request.namespace.to_owned(),
-        Type::User => request.user.name.clone(),
-        Type::SourceAndObject => {
+fn bucket_key(limit_type: LimitType, request: &Request<'_>, event: &Value) -> String {
+    match limit_type {
+        LimitType::Server => String::new(),
+        LimitType::Namespace => request.namespace.to_owned(),
+        LimitType::User => request.user.name.clone(),
+        LimitType::SourceAndObject => {
             // Events of both API groups arrive here in the storage version.
             let source = &event["source"];
-            let about = &event["involvedObject"];
+            let involved_object = &event["involvedObject"];
             let parts = [
                 &source["component"],
                 &source["host"],
-                &about["kind"],
-                &about["namespace"],
-                &about["name"],
-                &about["uid"],
+                &involved_object["kind"],
+                &involved_object["namespace"],
+                &involved_object["name"],
+                &involved_object["uid"],
             ];
-            let parts = parts.into_iter().chain([&about["apiVersion"]]);
+            let parts = parts.into_iter().chain([&involved_object["apiVersion"]]);
             parts.filter_map(Value::as_str).collect()
         }
     }
@@ -187,13 +200,12 @@ mod tests {
 
     #[test]
     fn token_bucket_drains_and_refills_up_to_burst() {
-        let limit = Limit { r#type: Type::Server, qps: 2, burst: 3, cache_size: 0 };
+        let limit = Limit { r#type: LimitType::Server, qps: 2, burst: 3, cache_size: 0 };
         let start = Instant::now();
-        let mut left = None;
-        let mut take = |after: u64| {
-            let (allowed, now) = limit.take(left, start + Duration::from_millis(after));
-            left = Some(now);
-            allowed
+        let mut bucket = None;
+        let mut take = |elapsed_ms: u64| {
+            let refilled = limit.refill(bucket, start + Duration::from_millis(elapsed_ms));
+            bucket.insert(refilled).try_take()
         };
         assert_eq!([take(0), take(0), take(0), take(0)], [true, true, true, false]);
         assert_eq!([take(500), take(500)], [true, false], "one token is refilled every 500 ms");

@@ -33,8 +33,8 @@ impl Plugin for DenyServiceExternalIPs {
         let addresses = |service: &Value| {
             service["spec"]["externalIPs"].as_array().cloned().unwrap_or_default()
         };
-        let known = addresses(old);
-        if addresses(object).iter().all(|address| known.contains(address)) {
+        let old_addresses = addresses(old);
+        if addresses(object).iter().all(|address| old_addresses.contains(address)) {
             return Ok(());
         }
         Err(request.forbidden("Use of external IPs is denied by admission control"))

@@ -9,10 +9,10 @@ mod owners;
 mod pods;
 mod tolerations;
 
-pub use event_rate::{EventRateLimit, Limits};
+pub use event_rate::{EventRateLimit, EventRateLimits};
 pub use external_ips::DenyServiceExternalIPs;
 pub use namespaces::{NamespaceAutoProvision, NamespaceExists};
-pub use node_selector::{PodNodeSelector, Selectors};
+pub use node_selector::{NodeSelectors, PodNodeSelector};
 pub use owners::OwnerReferencesPermissionEnforcement;
 pub use pods::{AlwaysPullImages, ExtendedResourceToleration, LimitPodHardAntiAffinityTopology};
 pub use tolerations::{PodTolerationRestriction, Tolerations, merge as merge_tolerations};

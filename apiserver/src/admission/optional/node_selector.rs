@@ -17,12 +17,12 @@ const CLUSTER_DEFAULT: &str = "clusterDefaultNodeSelector";
 /// default selector for namespaces without the annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Selectors {
+pub struct NodeSelectors {
     #[serde(rename = "podNodeSelectorPluginConfig")]
     by_namespace: BTreeMap<String, String>,
 }
 
-pub struct PodNodeSelector(pub Selectors);
+pub struct PodNodeSelector(pub NodeSelectors);
 
 type Labels = BTreeMap<String, String>;
 
@@ -47,11 +47,11 @@ impl Plugin for PodNodeSelector {
         object: &mut Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let wanted = self.of_namespace(context, request).await?;
-        let own = agreeing(request, object, &wanted)?;
-        if !wanted.is_empty() {
+        let required = self.namespace_selector(context, request).await?;
+        let pod_selector = compatible_pod_selector(request, object, &required)?;
+        if !required.is_empty() {
             object["spec"]["nodeSelector"] =
-                json!(wanted.into_iter().chain(own).collect::<Labels>());
+                json!(required.into_iter().chain(pod_selector).collect::<Labels>());
         }
         Ok(())
     }
@@ -63,9 +63,15 @@ impl Plugin for PodNodeSelector {
         object: &Value,
         _: &Value,
     ) -> Result<(), Status> {
-        let own = agreeing(request, object, &self.of_namespace(context, request).await?)?;
-        let allowed = self.of(request.namespace)?;
-        if allowed.is_empty() || own.iter().all(|(key, value)| allowed.get(key) == Some(value)) {
+        let pod_selector = compatible_pod_selector(
+            request,
+            object,
+            &self.namespace_selector(context, request).await?,
+        )?;
+        let allowed = self.configured_selector(request.namespace)?;
+        if allowed.is_empty()
+            || pod_selector.iter().all(|(key, value)| allowed.get(key) == Some(value))
+        {
             return Ok(());
         }
         Err(request
@@ -74,11 +80,11 @@ impl Plugin for PodNodeSelector {
 }
 
 impl PodNodeSelector {
-    fn of(&self, name: &str) -> Result<Labels, Status> {
+    fn configured_selector(&self, name: &str) -> Result<Labels, Status> {
         parse(self.0.by_namespace.get(name).map_or("", String::as_str))
     }
 
-    async fn of_namespace(
+    async fn namespace_selector(
         &self,
         context: &Context,
         request: &Request<'_>,
@@ -86,22 +92,30 @@ impl PodNodeSelector {
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
             .await?
             .unwrap_or_default();
-        meta::annotation(&namespace, ANNOTATION).map_or_else(|| self.of(CLUSTER_DEFAULT), parse)
+        meta::annotation(&namespace, ANNOTATION)
+            .map_or_else(|| self.configured_selector(CLUSTER_DEFAULT), parse)
     }
 }
 
 /// Returns the pod's node selector, or an error if it conflicts with the namespace's.
-fn agreeing(request: &Request<'_>, pod: &Value, wanted: &Labels) -> Result<Labels, Status> {
-    let own = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
-    let own: Labels = own
+fn compatible_pod_selector(
+    request: &Request<'_>,
+    pod: &Value,
+    required: &Labels,
+) -> Result<Labels, Status> {
+    let pod_selector = pod["spec"]["nodeSelector"].as_object().into_iter().flatten();
+    let pod_selector: Labels = pod_selector
         .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))
         .collect();
-    if own.iter().any(|(key, value)| wanted.get(key).is_some_and(|wanted| wanted != value)) {
+    if pod_selector
+        .iter()
+        .any(|(key, value)| required.get(key).is_some_and(|required| required != value))
+    {
         return Err(request.forbidden(
             "pod node label selector conflicts with its namespace node label selector",
         ));
     }
-    Ok(own)
+    Ok(pod_selector)
 }
 
 /// Parses a selector of the form `key=value,key=value`.

@@ -37,23 +37,26 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
         object: &Value,
         old: &Value,
     ) -> Result<(), Status> {
-        if owners(object) == owners(old) {
+        if owner_references(object) == owner_references(old) {
             return Ok(());
         }
-        let refusal = |wanted: Attributes| refusal(context, request.user, wanted);
+        let check_denied =
+            |attributes: Attributes| denial_reason(context, request.user, attributes);
         if request.operation == Operation::Update
-            && let Some(why) = refusal(deletion(request)).await?
+            && let Some(reason) = check_denied(delete_attributes(request)).await?
         {
             return Err(request.forbidden(format!(
-                "cannot set an ownerRef on a resource you can't delete: {why}"
+                "cannot set an ownerRef on a resource you can't delete: {reason}"
             )));
         }
-        let held_up = newly_blocked_owners(object, old);
-        if held_up.is_empty() || refusal(finalization("*", "*", "*", "", "*")).await?.is_none() {
+        let blocked_owners = newly_blocked_owners(object, old);
+        if blocked_owners.is_empty()
+            || check_denied(finalizers_attributes("*", "*", "*", "", "*")).await?.is_none()
+        {
             return Ok(());
         }
-        for owner in held_up {
-            let Some(resource) = resource_of(context, owner) else {
+        for owner in blocked_owners {
+            let Some(resource) = owner_resource(context, owner) else {
                 let version = text(owner, "apiVersion");
                 let kind = text(owner, "kind");
                 return Err(request.forbidden(format!(
@@ -64,7 +67,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
             };
             let key = &resource.key;
             let namespace = if key.namespaced { request.namespace } else { "" };
-            if let Some(why) = refusal(finalization(
+            if let Some(reason) = check_denied(finalizers_attributes(
                 key.group,
                 key.version,
                 key.plural,
@@ -75,7 +78,7 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
             {
                 return Err(request.forbidden(format!(
                     "cannot set blockOwnerDeletion if an ownerReference refers to a resource you \
-                     can't set finalizers on: {why}"
+                     can't set finalizers on: {reason}"
                 )));
             }
         }
@@ -84,19 +87,19 @@ impl Plugin for OwnerReferencesPermissionEnforcement {
 }
 
 /// If the action is not authorized, returns the reason and error, formatted as in kube-apiserver.
-async fn refusal(
+async fn denial_reason(
     context: &Context,
     user: &UserInfo,
-    wanted: Attributes,
+    attributes: Attributes,
 ) -> Result<Option<String>, Status> {
-    Ok(match context.access.decide(user, &wanted).await? {
+    Ok(match context.access.decide(user, &attributes).await? {
         Decision::Allow(_) => None,
         Decision::NoOpinion(reason) | Decision::Deny(reason) => Some(format!("{reason}, <nil>")),
         Decision::Error(failure) => Some(format!("{}, {}", failure.reason, failure.error)),
     })
 }
 
-fn owners(object: &Value) -> &[Value] {
+fn owner_references(object: &Value) -> &[Value] {
     meta::get(object, "ownerReferences").and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
@@ -106,21 +109,26 @@ fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
 
 /// Owner references on which this request sets `blockOwnerDeletion`.
 fn newly_blocked_owners<'a>(object: &'a Value, old: &Value) -> Vec<&'a Value> {
-    let holds = |owner: &Value| owner["blockOwnerDeletion"] == true;
-    let before = |owner: &Value| {
-        owners(old).iter().any(|known| known["uid"] == owner["uid"] && holds(known))
+    let blocks_deletion = |owner: &Value| owner["blockOwnerDeletion"] == true;
+    let was_blocking = |owner: &Value| {
+        owner_references(old)
+            .iter()
+            .any(|old_owner| old_owner["uid"] == owner["uid"] && blocks_deletion(old_owner))
     };
-    owners(object).iter().filter(|owner| holds(owner) && !before(owner)).collect()
+    owner_references(object)
+        .iter()
+        .filter(|owner| blocks_deletion(owner) && !was_blocking(owner))
+        .collect()
 }
 
-fn resource_of(context: &Context, owner: &Value) -> Option<&'static Resource> {
+fn owner_resource(context: &Context, owner: &Value) -> Option<&'static Resource> {
     let version = text(owner, "apiVersion");
     let kind = text(owner, "kind");
     kontiki_api::registry::find_kind(version, kind)
         .or_else(|| context.storage.caches.custom.find_kind(version, kind))
 }
 
-fn deletion(request: &Request<'_>) -> Attributes {
+fn delete_attributes(request: &Request<'_>) -> Attributes {
     let key = &request.resource.key;
     Attributes {
         verb: "delete".into(),
@@ -134,7 +142,7 @@ fn deletion(request: &Request<'_>) -> Attributes {
     }
 }
 
-fn finalization(
+fn finalizers_attributes(
     group: &str,
     version: &str,
     resource: &str,

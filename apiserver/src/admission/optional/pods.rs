@@ -34,7 +34,7 @@ impl Plugin for AlwaysPullImages {
         old: &Value,
     ) -> Result<(), Status> {
         if request.operation == Operation::Create || has_new_image(object, old) {
-            each_image(object, |_, policy| *policy = json!("Always"));
+            for_each_pull_policy(object, |_, policy| *policy = json!("Always"));
         }
         Ok(())
     }
@@ -49,24 +49,24 @@ impl Plugin for AlwaysPullImages {
         if request.operation == Operation::Update && !has_new_image(object, old) {
             return Ok(());
         }
-        let mut wrong = None;
-        each_image(&mut object.clone(), |path, policy| {
+        let mut error = None;
+        for_each_pull_policy(&mut object.clone(), |path, policy| {
             if *policy != "Always" {
-                wrong.get_or_insert(FieldError::not_supported(path, policy, &["Always"]));
+                error.get_or_insert(FieldError::not_supported(path, policy, &["Always"]));
             }
         });
-        wrong.map_or(Ok(()), |wrong| Err(request.forbidden(wrong.to_string())))
+        error.map_or(Ok(()), |error| Err(request.forbidden(error.to_string())))
     }
 }
 
-const CONTAINERS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+const CONTAINER_FIELDS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Visits each image pull policy of a pod, with its field path.
-fn each_image(pod: &mut Value, mut show: impl FnMut(String, &mut Value)) {
-    for list in CONTAINERS {
+fn for_each_pull_policy(pod: &mut Value, mut visit: impl FnMut(String, &mut Value)) {
+    for list in CONTAINER_FIELDS {
         for (index, container) in pod["spec"][list].as_array_mut().into_iter().flatten().enumerate()
         {
-            show(
+            visit(
                 format!("spec.{list}[{index}].imagePullPolicy"),
                 &mut container["imagePullPolicy"],
             );
@@ -74,18 +74,18 @@ fn each_image(pod: &mut Value, mut show: impl FnMut(String, &mut Value)) {
     }
     for (index, volume) in pod["spec"]["volumes"].as_array_mut().into_iter().flatten().enumerate() {
         if let Some(image) = volume.get_mut("image").filter(|image| image.is_object()) {
-            show(format!("spec.volumes[{index}].image.pullPolicy"), &mut image["pullPolicy"]);
+            visit(format!("spec.volumes[{index}].image.pullPolicy"), &mut image["pullPolicy"]);
         }
     }
 }
 
 fn has_new_image(pod: &Value, old: &Value) -> bool {
     let images = |pod: &Value| -> Vec<Value> {
-        let lists = CONTAINERS.iter().filter_map(|list| pod["spec"][list].as_array());
+        let lists = CONTAINER_FIELDS.iter().filter_map(|list| pod["spec"][list].as_array());
         lists.flatten().map(|container| container["image"].clone()).collect()
     };
-    let known = images(old);
-    images(pod).iter().any(|image| !known.contains(image))
+    let old_images = images(old);
+    images(pod).iter().any(|image| !old_images.contains(image))
 }
 
 /// Adds a toleration for each extended resource that a pod requests, for dedicated nodes tainted
@@ -126,11 +126,11 @@ impl Plugin for ExtendedResourceToleration {
             .collect();
         names.sort();
         names.dedup();
-        let wanted = names
+        let tolerations = names
             .iter()
             .map(|name| json!({ "key": name, "operator": "Exists", "effect": "NoSchedule" }))
             .collect();
-        merge(object, wanted);
+        merge(object, tolerations);
         Ok(())
     }
 }

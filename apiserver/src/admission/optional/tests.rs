@@ -9,7 +9,7 @@ use crate::{auth::UserInfo, service::Handle, settings::Settings, testing};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
-async fn with(plugin: &str, admission: &str) -> Handle {
+async fn server_with_plugin(plugin: &str, admission: &str) -> Handle {
     let file = format!(
         "{{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: \
          [{admission}]}}"
@@ -35,12 +35,12 @@ async fn post(handle: &Handle, path: &str, object: Value) -> (StatusCode, Value)
     testing::call(handle, &UserInfo::apiserver(), Method::POST, path, &object).await
 }
 
-fn pod(name: &str, more: Value) -> Value {
+fn pod(name: &str, extra: Value) -> Value {
     let mut pod = json!({
         "metadata": { "name": name },
         "spec": { "containers": [{ "name": "c", "image": "a:1" }] },
     });
-    for (field, value) in more.as_object().into_iter().flatten() {
+    for (field, value) in extra.as_object().into_iter().flatten() {
         pod["spec"][field] = value.clone();
     }
     pod
@@ -48,36 +48,37 @@ fn pod(name: &str, more: Value) -> Value {
 
 #[tokio::test]
 async fn optional_plugins_are_disabled_by_default() {
-    let handle = with("NodeRestriction", "").await;
-    let (_, made) = post(&handle, PODS, pod("a", json!({}))).await;
-    assert_eq!(made["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent", "{made}");
+    let handle = server_with_plugin("NodeRestriction", "").await;
+    let (_, created) = post(&handle, PODS, pod("a", json!({}))).await;
+    assert_eq!(created["spec"]["containers"][0]["imagePullPolicy"], "IfNotPresent", "{created}");
 }
 
 #[tokio::test]
 async fn images_are_always_pulled() {
-    let handle = with("AlwaysPullImages", "").await;
-    let (_, made) = post(&handle, PODS, pod("a", json!({}))).await;
-    assert_eq!(made["spec"]["containers"][0]["imagePullPolicy"], "Always", "{made}");
+    let handle = server_with_plugin("AlwaysPullImages", "").await;
+    let (_, created) = post(&handle, PODS, pod("a", json!({}))).await;
+    assert_eq!(created["spec"]["containers"][0]["imagePullPolicy"], "Always", "{created}");
 }
 
 #[tokio::test]
 async fn extended_resource_request_adds_toleration() {
-    let handle = with("ExtendedResourceToleration", "").await;
+    let handle = server_with_plugin("ExtendedResourceToleration", "").await;
     let amounts = json!({ "example.com/gpu": "1" });
     let container = json!({
         "name": "c",
         "image": "a",
         "resources": { "requests": amounts, "limits": amounts },
     });
-    let (_, made) = post(&handle, PODS, pod("a", json!({ "containers": [container] }))).await;
-    let wanted = json!({ "key": "example.com/gpu", "operator": "Exists", "effect": "NoSchedule" });
-    assert!(made["spec"]["tolerations"].as_array().unwrap().contains(&wanted), "{made}");
+    let (_, created) = post(&handle, PODS, pod("a", json!({ "containers": [container] }))).await;
+    let expected =
+        json!({ "key": "example.com/gpu", "operator": "Exists", "effect": "NoSchedule" });
+    assert!(created["spec"]["tolerations"].as_array().unwrap().contains(&expected), "{created}");
 }
 
 #[tokio::test]
 async fn hard_anti_affinity_is_limited_to_hostname_topology() {
-    let handle = with("LimitPodHardAntiAffinityTopology", "").await;
-    let away = |key: &str| {
+    let handle = server_with_plugin("LimitPodHardAntiAffinityTopology", "").await;
+    let anti_affinity = |key: &str| {
         let term = json!({ "topologyKey": key, "labelSelector": {} });
         json!({
             "affinity": {
@@ -85,79 +86,88 @@ async fn hard_anti_affinity_is_limited_to_hostname_topology() {
             },
         })
     };
-    let (code, refused) = post(&handle, PODS, pod("a", away("topology.kubernetes.io/zone"))).await;
-    assert_eq!(code, 403, "{refused}");
-    assert_eq!(post(&handle, PODS, pod("a", away("kubernetes.io/hostname"))).await.0, 201);
+    let (code, rejection) =
+        post(&handle, PODS, pod("a", anti_affinity("topology.kubernetes.io/zone"))).await;
+    assert_eq!(code, 403, "{rejection}");
+    assert_eq!(post(&handle, PODS, pod("a", anti_affinity("kubernetes.io/hostname"))).await.0, 201);
 }
 
 #[tokio::test]
 async fn service_external_ips_are_denied() {
-    let handle = with("DenyServiceExternalIPs", "").await;
-    let service = |more: Value| {
+    let handle = server_with_plugin("DenyServiceExternalIPs", "").await;
+    let service = |extra: Value| {
         let mut service =
             json!({ "metadata": { "name": "s" }, "spec": { "ports": [{ "port": 80 }] } });
-        service["spec"]["externalIPs"] = more;
+        service["spec"]["externalIPs"] = extra;
         service
     };
     let path = "/api/v1/namespaces/default/services";
-    let (code, refused) = post(&handle, path, service(json!(["192.0.2.1"]))).await;
+    let (code, rejection) = post(&handle, path, service(json!(["192.0.2.1"]))).await;
     let message = "services \"s\" is forbidden: Use of external IPs is denied by admission control";
-    assert_eq!((code.as_u16(), &refused["message"]), (403, &json!(message)));
+    assert_eq!((code.as_u16(), &rejection["message"]), (403, &json!(message)));
     assert_eq!(post(&handle, path, service(json!([]))).await.0, 201);
 }
 
 #[tokio::test]
 async fn namespace_is_auto_provisioned_on_first_create() {
-    let handle = with("NamespaceAutoProvision", "").await;
-    let (code, made) =
+    let handle = server_with_plugin("NamespaceAutoProvision", "").await;
+    let (code, created) =
         post(&handle, "/api/v1/namespaces/new/configmaps", json!({ "metadata": { "name": "a" } }))
             .await;
-    assert_eq!(code, 201, "{made}");
+    assert_eq!(code, 201, "{created}");
 }
 
 #[tokio::test]
 async fn pod_node_selector_is_merged_and_enforced() {
     let selectors = "{clusterDefaultNodeSelector: 'disk=fast', default: 'disk=fast,zone=a'}";
-    let handle = with(
+    let handle = server_with_plugin(
         "PodNodeSelector",
         &format!(
             "{{name: PodNodeSelector, configuration: {{podNodeSelectorPluginConfig: {selectors}}}}}"
         ),
     )
     .await;
-    let (_, made) = post(&handle, PODS, pod("a", json!({ "nodeSelector": { "zone": "a" } }))).await;
-    assert_eq!(made["spec"]["nodeSelector"], json!({ "disk": "fast", "zone": "a" }), "{made}");
-    for (selector, part) in [
+    let (_, created) =
+        post(&handle, PODS, pod("a", json!({ "nodeSelector": { "zone": "a" } }))).await;
+    assert_eq!(
+        created["spec"]["nodeSelector"],
+        json!({ "disk": "fast", "zone": "a" }),
+        "{created}"
+    );
+    for (selector, suffix) in [
         (json!({ "disk": "slow" }), "conflicts with its namespace node label selector"),
         (json!({ "zone": "b" }), "conflict with its namespace whitelist"),
     ] {
-        let (code, refused) =
+        let (code, rejection) =
             post(&handle, PODS, pod("b", json!({ "nodeSelector": selector }))).await;
-        assert!(code == 403 && refused["message"].as_str().unwrap().ends_with(part), "{refused}");
+        assert!(
+            code == 403 && rejection["message"].as_str().unwrap().ends_with(suffix),
+            "{rejection}"
+        );
     }
 }
 
 #[tokio::test]
 async fn cluster_default_tolerations_and_allowlist_are_applied() {
-    let known = "{key: a, operator: Exists}, {key: node.kubernetes.io/not-ready, operator: \
+    let allowlist = "{key: a, operator: Exists}, {key: node.kubernetes.io/not-ready, operator: \
                  Exists}, {key: node.kubernetes.io/unreachable, operator: Exists}";
     let configuration =
-        format!("{{default: [{{key: a, operator: Exists}}], whitelist: [{known}]}}");
-    let handle = with(
+        format!("{{default: [{{key: a, operator: Exists}}], whitelist: [{allowlist}]}}");
+    let handle = server_with_plugin(
         "PodTolerationRestriction",
         &format!("{{name: PodTolerationRestriction, configuration: {configuration}}}"),
     )
     .await;
-    let (code, made) = post(&handle, PODS, pod("a", json!({}))).await;
-    assert_eq!(code, 201, "{made}");
+    let (code, created) = post(&handle, PODS, pod("a", json!({}))).await;
+    assert_eq!(code, 201, "{created}");
     assert!(
-        made["spec"]["tolerations"]
+        created["spec"]["tolerations"]
             .as_array()
             .unwrap()
             .contains(&json!({ "key": "a", "operator": "Exists" })),
-        "{made}"
+        "{created}"
     );
-    let (code, refused) = post(
+    let (code, rejection) = post(
         &handle,
         PODS,
         pod("b", json!({ "tolerations": [{ "key": "b", "operator": "Exists" }] })),
@@ -165,11 +175,11 @@ async fn cluster_default_tolerations_and_allowlist_are_applied() {
     .await;
     assert!(
         code == 500
-            && refused["message"]
+            && rejection["message"]
                 .as_str()
                 .unwrap()
                 .ends_with("conflict with its cluster whitelist"),
-        "{refused}"
+        "{rejection}"
     );
 }
 
@@ -177,7 +187,7 @@ async fn cluster_default_tolerations_and_allowlist_are_applied() {
 async fn events_over_rate_limit_get_429() {
     let limit =
         "{name: EventRateLimit, configuration: {limits: [{type: Namespace, qps: 1, burst: 1}]}}";
-    let handle = with("EventRateLimit", limit).await;
+    let handle = server_with_plugin("EventRateLimit", limit).await;
     let event = json!({
         "metadata": { "generateName": "e" },
         "involvedObject": { "namespace": "default" },
@@ -192,7 +202,7 @@ async fn events_over_rate_limit_get_429() {
 
 #[tokio::test]
 async fn block_owner_deletion_requires_finalizers_permission() {
-    let handle = with("OwnerReferencesPermissionEnforcement", "").await;
+    let handle = server_with_plugin("OwnerReferencesPermissionEnforcement", "").await;
     let role = json!({
         "metadata": { "name": "makers" },
         "rules": [{ "apiGroups": [""], "resources": ["configmaps"], "verbs": ["create"] }],
@@ -220,12 +230,14 @@ async fn block_owner_deletion_requires_finalizers_permission() {
     };
     let path = "/api/v1/namespaces/default/configmaps";
     let ann = UserInfo::authenticated("ann", [""; 0]);
-    let (code, made) = testing::call(&handle, &ann, Method::POST, path, &owned("a", false)).await;
-    assert_eq!(code, 201, "{made}");
-    let (code, refused) = testing::call(&handle, &ann, Method::POST, path, &owned("b", true)).await;
+    let (code, created) =
+        testing::call(&handle, &ann, Method::POST, path, &owned("a", false)).await;
+    assert_eq!(code, 201, "{created}");
+    let (code, rejection) =
+        testing::call(&handle, &ann, Method::POST, path, &owned("b", true)).await;
     assert!(
         code == 403
-            && refused["message"].as_str().unwrap().contains("cannot set blockOwnerDeletion"),
-        "{refused}"
+            && rejection["message"].as_str().unwrap().contains("cannot set blockOwnerDeletion"),
+        "{rejection}"
     );
 }

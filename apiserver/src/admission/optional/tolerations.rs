@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::writes_pod;
 use crate::admission::{Context, Operation, Plugin, Request, lookup};
 
-const DEFAULTS: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
-const ALLOWED: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
+const DEFAULTS_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/defaultTolerations";
+const ALLOWLIST_ANNOTATION: &str = "scheduler.alpha.kubernetes.io/tolerationsWhitelist";
 
 /// Cluster-wide settings, used for namespaces without the annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -55,7 +55,7 @@ impl Plugin for PodTolerationRestriction {
             let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
                 .await?
                 .unwrap_or_default();
-            added = annotated_tolerations(&namespace, DEFAULTS)?
+            added = annotated_tolerations(&namespace, DEFAULTS_ANNOTATION)?
                 .unwrap_or_else(|| self.0.default.clone());
         }
         if qos_class(&object["spec"]) != "BestEffort" {
@@ -79,7 +79,7 @@ impl Plugin for PodTolerationRestriction {
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
             .await?
             .unwrap_or_default();
-        let (allowed, whose) = match annotated_tolerations(&namespace, ALLOWED)? {
+        let (allowed, scope) = match annotated_tolerations(&namespace, ALLOWLIST_ANNOTATION)? {
             Some(allowed) => (allowed, "namespace"),
             None => (self.0.whitelist.clone(), "cluster"),
         };
@@ -91,7 +91,7 @@ impl Plugin for PodTolerationRestriction {
         }
         let message = format!(
             "pod tolerations (possibly merged with namespace default tolerations) conflict with \
-             its {whose} whitelist"
+             its {scope} whitelist"
         );
         Err(Status::failure(500, "", message))
     }
@@ -116,13 +116,14 @@ pub fn merge(pod: &mut Value, added: Vec<Value>) {
     if added.is_empty() {
         return;
     }
-    let mut all = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
-    all.extend(added);
-    let mut merged: Vec<Value> = Vec::with_capacity(all.len());
-    for (index, toleration) in all.iter().enumerate() {
-        let later =
-            all[index + 1..].iter().any(|other| other != toleration && covers(other, toleration));
-        if !later && !merged.iter().any(|other| covers(other, toleration)) {
+    let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
+    tolerations.extend(added);
+    let mut merged: Vec<Value> = Vec::with_capacity(tolerations.len());
+    for (index, toleration) in tolerations.iter().enumerate() {
+        let is_covered_later = tolerations[index + 1..]
+            .iter()
+            .any(|other| other != toleration && covers(other, toleration));
+        if !is_covered_later && !merged.iter().any(|other| covers(other, toleration)) {
             merged.push(toleration.clone());
         }
     }
@@ -149,7 +150,9 @@ fn covers(wide: &Value, narrow: &Value) -> bool {
     }
     let seconds = |toleration: &Value| toleration["tolerationSeconds"].as_i64();
     if effect == "NoExecute"
-        && seconds(wide).is_some_and(|most| seconds(narrow).is_none_or(|wanted| wanted > most))
+        && seconds(wide).is_some_and(|max_seconds| {
+            seconds(narrow).is_none_or(|requested| requested > max_seconds)
+        })
     {
         return false;
     }
@@ -166,8 +169,8 @@ mod tests {
             |key: &str, effect: &str| json!({ "key": key, "operator": "Exists", "effect": effect });
         let equal =
             json!({ "key": "a", "operator": "Equal", "value": "b", "effect": "NoSchedule" });
-        let merged = |own: Vec<Value>, added: Vec<Value>| {
-            let mut pod = json!({ "spec": { "tolerations": own } });
+        let merged = |existing: Vec<Value>, added: Vec<Value>| {
+            let mut pod = json!({ "spec": { "tolerations": existing } });
             merge(&mut pod, added);
             pod["spec"]["tolerations"].clone()
         };
@@ -176,16 +179,16 @@ mod tests {
             json!([exists("a", "NoSchedule")])
         );
         assert_eq!(merged(vec![exists("", "")], vec![equal]), json!([exists("", "")]));
-        let for_a_minute = json!({
+        let time_limited = json!({
             "key": "a",
             "operator": "Exists",
             "effect": "NoExecute",
             "tolerationSeconds": 60,
         });
-        let both = json!([for_a_minute, exists("b", "NoExecute")]);
-        assert_eq!(merged(vec![for_a_minute.clone()], vec![exists("b", "NoExecute")]), both);
+        let both = json!([time_limited, exists("b", "NoExecute")]);
+        assert_eq!(merged(vec![time_limited.clone()], vec![exists("b", "NoExecute")]), both);
         assert!(
-            !covers(&for_a_minute, &exists("a", "NoExecute")),
+            !covers(&time_limited, &exists("a", "NoExecute")),
             "a time-limited toleration does not cover an unlimited one"
         );
     }

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use kontiki_api::object::{Pointer, text};
 use serde_json::Value;
 
-use super::pod::{Finding, Pod, counted, finding, plural, quoted, sorted};
+use super::pod::{Pod, Violation, describe_names, join_quoted, pluralize, sorted_set, violation};
 
-const CAPABILITIES: [&str; 13] = [
+const ALLOWED_CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
     "CHOWN",
     "DAC_OVERRIDE",
@@ -24,7 +24,7 @@ const CAPABILITIES: [&str; 13] = [
     "SYS_CHROOT",
 ];
 /// Allowed sysctls, each with the first Kubernetes minor version that allows it.
-const SYSCTLS: [(&str, u32); 12] = [
+const ALLOWED_SYSCTLS: [(&str, u32); 12] = [
     ("kernel.shm_rmid_forced", 0),
     ("net.ipv4.ip_local_port_range", 0),
     ("net.ipv4.tcp_syncookies", 0),
@@ -38,27 +38,29 @@ const SYSCTLS: [(&str, u32); 12] = [
     ("net.ipv4.tcp_rmem", 32),
     ("net.ipv4.tcp_wmem", 32),
 ];
-const SELINUX_TYPES: [&str; 4] = ["", "container_t", "container_init_t", "container_kvm_t"];
+const ALLOWED_SELINUX_TYPES: [&str; 4] = ["", "container_t", "container_init_t", "container_kvm_t"];
 
-fn texts<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
+fn strings_at<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a str> {
     value.at(pointer).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-pub fn app_armor(pod: &Pod<'_>) -> Option<Finding> {
+pub fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
     let allowed =
         |profile: &Value| matches!(text(profile, "/type"), "RuntimeDefault" | "Localhost");
-    let annotation = |value: &str| {
+    let is_allowed_annotation = |value: &str| {
         value.is_empty() || value == "runtime/default" || value.starts_with("localhost/")
     };
-    let marked = pod.annotations.iter().filter(|(key, value)| {
-        key.starts_with("container.apparmor.security.beta.kubernetes.io/") && !annotation(value)
+    let forbidden_annotations = pod.annotations.iter().filter(|(key, value)| {
+        key.starts_with("container.apparmor.security.beta.kubernetes.io/")
+            && !is_allowed_annotation(value)
     });
-    let mut marked: Vec<String> = marked.map(|(key, value)| format!("{key}={value:?}")).collect();
-    marked.sort();
+    let mut forbidden_annotations: Vec<String> =
+        forbidden_annotations.map(|(key, value)| format!("{key}={value:?}")).collect();
+    forbidden_annotations.sort();
     let mut setters: Vec<String> =
         pod.setters("appArmorProfile", |profile| !allowed(profile)).into_iter().collect();
-    if !marked.is_empty() {
-        setters.push(plural("annotation", marked.len()));
+    if !forbidden_annotations.is_empty() {
+        setters.push(pluralize("annotation", forbidden_annotations.len()));
     }
     if setters.is_empty() {
         return None;
@@ -67,19 +69,20 @@ pub fn app_armor(pod: &Pod<'_>) -> Option<Finding> {
         .security_context_values("appArmorProfile")
         .filter(|profile| !allowed(profile))
         .map(|profile| text(profile, "/type"));
-    let values: Vec<String> = sorted(types).into_iter().map(str::to_owned).chain(marked).collect();
+    let values: Vec<String> =
+        sorted_set(types).into_iter().map(str::to_owned).chain(forbidden_annotations).collect();
     let detail = format!(
         "{} must not set AppArmor profile type to {}",
         setters.join(" and "),
-        quoted(&values)
+        join_quoted(&values)
     );
-    finding(&plural("forbidden AppArmor profile", values.len()), detail)
+    violation(&pluralize("forbidden AppArmor profile", values.len()), detail)
 }
 
-pub fn capabilities(pod: &Pod<'_>) -> Option<Finding> {
+pub fn capabilities(pod: &Pod<'_>) -> Option<Violation> {
     let added = |container: &'_ Value| -> Vec<String> {
-        let added = texts(container, "/securityContext/capabilities/add");
-        added.filter(|name| !CAPABILITIES.contains(name)).map(str::to_owned).collect()
+        let added = strings_at(container, "/securityContext/capabilities/add");
+        added.filter(|name| !ALLOWED_CAPABILITIES.contains(name)).map(str::to_owned).collect()
     };
     let containers = pod.containers_where(|container| !added(container).is_empty());
     if containers.is_empty() {
@@ -89,27 +92,32 @@ pub fn capabilities(pod: &Pod<'_>) -> Option<Finding> {
         pod.containers.iter().flat_map(|container| added(container)).collect();
     let detail = format!(
         "{} must not include {} in securityContext.capabilities.add",
-        counted("container", &containers),
-        quoted(&names)
+        describe_names("container", &containers),
+        join_quoted(&names)
     );
-    finding("non-default capabilities", detail)
+    violation("non-default capabilities", detail)
 }
 
-pub fn host_namespaces(pod: &Pod<'_>) -> Option<Finding> {
+pub fn host_namespaces(pod: &Pod<'_>) -> Option<Violation> {
     let shared =
         ["hostNetwork", "hostPID", "hostIPC"].into_iter().filter(|field| pod.spec[*field] == true);
     let shared: Vec<String> = shared.map(|field| format!("{field}=true")).collect();
-    if shared.is_empty() { None } else { finding("host namespaces", shared.join(", ")) }
+    if shared.is_empty() { None } else { violation("host namespaces", shared.join(", ")) }
 }
 
-pub fn host_paths(pod: &Pod<'_>) -> Option<Finding> {
+pub fn host_paths(pod: &Pod<'_>) -> Option<Violation> {
     let volumes = pod.spec["volumes"].as_array().into_iter().flatten();
-    let bad = volumes.filter(|volume| volume.get("hostPath").is_some_and(|path| !path.is_null()));
-    let names: Vec<&str> = bad.map(|volume| text(volume, "/name")).collect();
-    if names.is_empty() { None } else { finding("hostPath volumes", counted("volume", &names)) }
+    let forbidden =
+        volumes.filter(|volume| volume.get("hostPath").is_some_and(|path| !path.is_null()));
+    let names: Vec<&str> = forbidden.map(|volume| text(volume, "/name")).collect();
+    if names.is_empty() {
+        None
+    } else {
+        violation("hostPath volumes", describe_names("volume", &names))
+    }
 }
 
-pub fn host_ports(pod: &Pod<'_>) -> Option<Finding> {
+pub fn host_ports(pod: &Pod<'_>) -> Option<Violation> {
     let ports = |container: &Value| -> Vec<String> {
         let ports = container["ports"].as_array().into_iter().flatten();
         ports
@@ -126,17 +134,17 @@ pub fn host_ports(pod: &Pod<'_>) -> Option<Finding> {
         pod.containers.iter().flat_map(|container| ports(container)).collect();
     let verb = if containers.len() == 1 { "uses" } else { "use" };
     let list = used.iter().cloned().collect::<Vec<_>>().join(", ");
-    finding(
+    violation(
         "hostPort",
         format!(
             "{} {verb} {} {list}",
-            counted("container", &containers),
-            plural("hostPort", used.len())
+            describe_names("container", &containers),
+            pluralize("hostPort", used.len())
         ),
     )
 }
 
-pub fn probe_hosts(pod: &Pod<'_>) -> Option<Finding> {
+pub fn probe_hosts(pod: &Pod<'_>) -> Option<Violation> {
     const HANDLERS: [&str; 5] = [
         "/livenessProbe",
         "/readinessProbe",
@@ -159,35 +167,39 @@ pub fn probe_hosts(pod: &Pod<'_>) -> Option<Finding> {
     }
     containers.sort_unstable();
     containers.dedup();
-    let found: BTreeSet<String> =
+    let all_hosts: BTreeSet<String> =
         pod.containers.iter().flat_map(|container| hosts(container)).collect();
     let verb = if containers.len() == 1 { "uses" } else { "use" };
-    let noun = plural("probe or lifecycle host", found.len());
-    finding(
+    let noun = pluralize("probe or lifecycle host", all_hosts.len());
+    violation(
         "probe or lifecycle host",
-        format!("{} {verb} {noun} {}", counted("container", &containers), quoted(&found)),
+        format!(
+            "{} {verb} {noun} {}",
+            describe_names("container", &containers),
+            join_quoted(&all_hosts)
+        ),
     )
 }
 
-pub fn privileged(pod: &Pod<'_>) -> Option<Finding> {
+pub fn privileged(pod: &Pod<'_>) -> Option<Violation> {
     let containers =
         pod.containers_where(|container| container["securityContext"]["privileged"] == true);
     if containers.is_empty() {
         return None;
     }
-    finding(
+    violation(
         "privileged",
         format!(
             "{} must not set securityContext.privileged=true",
-            counted("container", &containers)
+            describe_names("container", &containers)
         ),
     )
 }
 
-pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
+pub fn proc_mount(pod: &Pod<'_>) -> Option<Violation> {
     let mount = |container: &Value| text(container, "/securityContext/procMount").to_owned();
-    let bad = |mount: &str| !mount.is_empty() && mount != "Default";
-    let containers = pod.containers_where(|container| bad(&mount(container)));
+    let forbidden = |mount: &str| !mount.is_empty() && mount != "Default";
+    let containers = pod.containers_where(|container| forbidden(&mount(container)));
     if containers.is_empty() {
         return None;
     }
@@ -195,96 +207,108 @@ pub fn proc_mount(pod: &Pod<'_>) -> Option<Finding> {
         .containers
         .iter()
         .map(|container| mount(container))
-        .filter(|mount| bad(mount))
+        .filter(|mount| forbidden(mount))
         .collect();
     let detail = format!(
         "{} must not set securityContext.procMount to {}",
-        counted("container", &containers),
-        quoted(&mounts)
+        describe_names("container", &containers),
+        join_quoted(&mounts)
     );
-    finding("procMount", detail)
+    violation("procMount", detail)
 }
 
-/// Checks `seLinuxOptions`. If `engine` is set, the `container_engine_t` type is also allowed.
-pub fn selinux(pod: &Pod<'_>, engine: bool) -> Option<Finding> {
-    let bad_type = |options: &Value| {
-        let own = text(options, "/type");
-        !(SELINUX_TYPES.contains(&own) || engine && own == "container_engine_t")
+/// Checks `seLinuxOptions`. If `allow_engine_type` is set, the `container_engine_t` type is also
+/// allowed.
+pub fn selinux(pod: &Pod<'_>, allow_engine_type: bool) -> Option<Violation> {
+    let has_forbidden_type = |options: &Value| {
+        let selinux_type = text(options, "/type");
+        !(ALLOWED_SELINUX_TYPES.contains(&selinux_type)
+            || allow_engine_type && selinux_type == "container_engine_t")
     };
     let sets = |options: &Value, field: &str| !text(options, field).is_empty();
-    let bad =
-        |options: &Value| bad_type(options) || sets(options, "/user") || sets(options, "/role");
-    let setters = pod.setters("seLinuxOptions", bad)?;
-    let said = || pod.security_context_values("seLinuxOptions");
-    let types =
-        sorted(said().filter(|options| bad_type(options)).map(|options| text(options, "/type")));
-    let mut data = Vec::new();
+    let forbidden = |options: &Value| {
+        has_forbidden_type(options) || sets(options, "/user") || sets(options, "/role")
+    };
+    let setters = pod.setters("seLinuxOptions", forbidden)?;
+    let all_options = || pod.security_context_values("seLinuxOptions");
+    let types = sorted_set(
+        all_options()
+            .filter(|options| has_forbidden_type(options))
+            .map(|options| text(options, "/type")),
+    );
+    let mut details = Vec::new();
     if !types.is_empty() {
-        data.push(format!("{} {}", plural("type", types.len()), quoted(&types)));
+        details.push(format!("{} {}", pluralize("type", types.len()), join_quoted(&types)));
     }
-    if said().any(|options| sets(options, "/user")) {
-        data.push("user may not be set".to_owned());
+    if all_options().any(|options| sets(options, "/user")) {
+        details.push("user may not be set".to_owned());
     }
-    if said().any(|options| sets(options, "/role")) {
-        data.push("role may not be set".to_owned());
+    if all_options().any(|options| sets(options, "/role")) {
+        details.push("role may not be set".to_owned());
     }
-    finding(
+    violation(
         "seLinuxOptions",
-        format!("{setters} set forbidden securityContext.seLinuxOptions: {}", data.join("; ")),
+        format!("{setters} set forbidden securityContext.seLinuxOptions: {}", details.join("; ")),
     )
 }
 
-pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Finding> {
+pub fn seccomp_annotations(pod: &Pod<'_>) -> Option<Violation> {
     let allowed = |value: &str| {
         matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/")
     };
-    let ours = |key: &str| {
+    let applies_to_pod = |key: &str| {
         let container = key.strip_prefix("container.seccomp.security.alpha.kubernetes.io/");
         key == "seccomp.security.alpha.kubernetes.io/pod"
-            || pod.containers.iter().any(|own| Some(text(own, "/name")) == container)
+            || pod.containers.iter().any(|candidate| Some(text(candidate, "/name")) == container)
     };
-    let bad = pod.annotations.iter().filter(|(key, value)| ours(key) && !allowed(value));
-    let mut bad: Vec<String> = bad.map(|(key, value)| format!("{key}={value:?}")).collect();
-    bad.sort();
-    if bad.is_empty() {
+    let forbidden =
+        pod.annotations.iter().filter(|(key, value)| applies_to_pod(key) && !allowed(value));
+    let mut forbidden: Vec<String> =
+        forbidden.map(|(key, value)| format!("{key}={value:?}")).collect();
+    forbidden.sort();
+    if forbidden.is_empty() {
         return None;
     }
-    finding(
+    violation(
         "seccompProfile",
-        format!("forbidden {} {}", plural("annotation", bad.len()), bad.join(", ")),
+        format!("forbidden {} {}", pluralize("annotation", forbidden.len()), forbidden.join(", ")),
     )
 }
 
 /// Whether a seccomp profile's type is `RuntimeDefault` or `Localhost`.
-pub fn confines(profile: &Value) -> bool {
+pub fn is_allowed_seccomp_profile(profile: &Value) -> bool {
     matches!(text(profile, "/type"), "RuntimeDefault" | "Localhost")
 }
 
-pub fn seccomp(pod: &Pod<'_>) -> Option<Finding> {
-    let setters = pod.setters("seccompProfile", |profile| !confines(profile))?;
+pub fn seccomp(pod: &Pod<'_>) -> Option<Violation> {
+    let setters = pod.setters("seccompProfile", |profile| !is_allowed_seccomp_profile(profile))?;
     let types = pod
         .security_context_values("seccompProfile")
-        .filter(|profile| !confines(profile))
+        .filter(|profile| !is_allowed_seccomp_profile(profile))
         .map(|profile| text(profile, "/type"));
     let detail = format!(
         "{setters} must not set securityContext.seccompProfile.type to {}",
-        quoted(sorted(types))
+        join_quoted(sorted_set(types))
     );
-    finding("seccompProfile", detail)
+    violation("seccompProfile", detail)
 }
 
-pub fn sysctls(pod: &Pod<'_>, has: impl Fn(u32) -> bool) -> Option<Finding> {
-    let allowed = |name: &str| SYSCTLS.iter().any(|(known, minor)| *known == name && has(*minor));
-    let set =
+pub fn sysctls(pod: &Pod<'_>, is_at_least: impl Fn(u32) -> bool) -> Option<Violation> {
+    let allowed = |name: &str| {
+        ALLOWED_SYSCTLS
+            .iter()
+            .any(|(allowed_name, minor)| *allowed_name == name && is_at_least(*minor))
+    };
+    let requested =
         pod.spec.at("/securityContext/sysctls").and_then(Value::as_array).into_iter().flatten();
-    let bad: Vec<&str> =
-        set.map(|sysctl| text(sysctl, "/name")).filter(|name| !allowed(name)).collect();
-    if bad.is_empty() { None } else { finding("forbidden sysctls", bad.join(", ")) }
+    let forbidden: Vec<&str> =
+        requested.map(|sysctl| text(sysctl, "/name")).filter(|name| !allowed(name)).collect();
+    if forbidden.is_empty() { None } else { violation("forbidden sysctls", forbidden.join(", ")) }
 }
 
-pub fn host_process(pod: &Pod<'_>) -> Option<Finding> {
+pub fn host_process(pod: &Pod<'_>) -> Option<Violation> {
     let setters = pod.setters("windowsOptions", |options| options["hostProcess"] == true)?;
-    finding(
+    violation(
         "hostProcess",
         format!("{setters} must not set securityContext.windowsOptions.hostProcess=true"),
     )

@@ -4,8 +4,8 @@ use kontiki_api::names;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::policy::{Level, LevelVersion, Policy, level, minor};
-use crate::admission::configuration::{ConfigurationError, check_kind, of_plugin};
+use super::policy::{Level, LevelVersion, Policy, parse_level, parse_minor};
+use crate::admission::configuration::{ConfigurationError, check_kind, parse_section};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
@@ -48,19 +48,24 @@ struct Defaults {
     warn_version: String,
 }
 
+/// A configuration file enforces a level below `restricted`.
+#[derive(Debug, thiserror::Error)]
+#[error("defaults.enforce must be restricted")]
+pub struct NotRestricted;
+
 impl Configuration {
     /// Parses the plugin's section of an `AdmissionConfiguration`.
     pub fn parse(text: Value) -> Result<Self, ConfigurationError> {
-        let File { api_version, kind, defaults, exemptions } = of_plugin("PodSecurity", text)?;
+        let File { api_version, kind, defaults, exemptions } = parse_section("PodSecurity", text)?;
         check_kind(
             "PodSecurityConfiguration of pod-security.admission.config.k8s.io/v1",
             &kind,
             &api_version,
         )?;
         let defaults = Policy {
-            enforce: mode("enforce", &defaults.enforce, &defaults.enforce_version)?,
-            audit: mode("audit", &defaults.audit, &defaults.audit_version)?,
-            warn: mode("warn", &defaults.warn, &defaults.warn_version)?,
+            enforce: parse_mode("enforce", &defaults.enforce, &defaults.enforce_version)?,
+            audit: parse_mode("audit", &defaults.audit, &defaults.audit_version)?,
+            warn: parse_mode("warn", &defaults.warn, &defaults.warn_version)?,
         };
         exemptions.check()?;
         Ok(Self { defaults, exemptions, is_from_file: true })
@@ -68,36 +73,39 @@ impl Configuration {
 
     /// Makes `restricted` the default outside `kube-system`. A configuration from a file is kept,
     /// and must enforce that level.
-    pub fn restrict(&mut self) -> Result<(), &'static str> {
+    pub fn restrict(&mut self) -> Result<(), NotRestricted> {
         if !self.is_from_file {
             let restricted = LevelVersion { level: Level::Restricted, minor: None };
             self.defaults = Policy { enforce: restricted, audit: restricted, warn: restricted };
             self.exemptions.namespaces = vec!["kube-system".to_owned()];
         }
-        if self.defaults.enforce.level == Level::Restricted {
-            Ok(())
-        } else {
-            Err("defaults.enforce must be restricted")
-        }
+        if self.defaults.enforce.level == Level::Restricted { Ok(()) } else { Err(NotRestricted) }
     }
 }
 
-fn mode(name: &str, of_level: &str, of_version: &str) -> Result<LevelVersion, ConfigurationError> {
-    let wrong = |field: String, value: &str, why: &str| {
-        ConfigurationError::Value(format!("defaults.{field}: Invalid value: {value:?}: {why}"))
+fn parse_mode(
+    name: &str,
+    level_text: &str,
+    version_text: &str,
+) -> Result<LevelVersion, ConfigurationError> {
+    let invalid = |field: String, value: &str, reason: &str| {
+        ConfigurationError::Value(format!("defaults.{field}: Invalid value: {value:?}: {reason}"))
     };
-    let level = if of_level.is_empty() { Some(Level::Privileged) } else { level(of_level) };
-    let minor = if of_version.is_empty() { Some(None) } else { minor(of_version) };
+    let level =
+        if level_text.is_empty() { Some(Level::Privileged) } else { parse_level(level_text) };
+    let minor = if version_text.is_empty() { Some(None) } else { parse_minor(version_text) };
     Ok(LevelVersion {
-        level: level.ok_or_else(|| wrong(name.to_owned(), of_level, super::policy::LEVELS))?,
-        minor: minor
-            .ok_or_else(|| wrong(format!("{name}-version"), of_version, super::policy::VERSIONS))?,
+        level: level
+            .ok_or_else(|| invalid(name.to_owned(), level_text, super::policy::INVALID_LEVEL))?,
+        minor: minor.ok_or_else(|| {
+            invalid(format!("{name}-version"), version_text, super::policy::INVALID_VERSION)
+        })?,
     })
 }
 
 impl Exemptions {
     fn check(&self) -> Result<(), ConfigurationError> {
-        let wrong = |text: String| Err(ConfigurationError::Value(text));
+        let invalid = |text: String| Err(ConfigurationError::Value(text));
         for (field, values) in [
             ("usernames", &self.usernames),
             ("namespaces", &self.namespaces),
@@ -106,7 +114,7 @@ impl Exemptions {
             for (index, value) in values.iter().enumerate() {
                 let path = format!("exemptions.{field}[{index}]");
                 if values[..index].contains(value) {
-                    return wrong(format!("{path}: Duplicate value: {value:?}"));
+                    return invalid(format!("{path}: Duplicate value: {value:?}"));
                 }
                 let errors = match field {
                     "usernames" if value.is_empty() => {
@@ -117,7 +125,7 @@ impl Exemptions {
                     _ => names::dns_subdomain(value),
                 };
                 if !errors.is_empty() {
-                    return wrong(format!(
+                    return invalid(format!(
                         "{path}: Invalid value: {value:?}: {}",
                         errors.join(", ")
                     ));

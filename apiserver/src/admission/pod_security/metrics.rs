@@ -39,7 +39,7 @@ pub fn register(registry: &mut Registry) {
             RequestLabels { request_operation, resource: "pod", subresource: String::new() };
         EXEMPTIONS.get_or_create(&request).inc_by(0);
         let policy = LevelVersion { level: Level::Privileged, minor: None };
-        EVALUATIONS.get_or_create(&evaluation(request, "enforce", policy, true)).inc_by(0);
+        EVALUATIONS.get_or_create(&evaluation_labels(request, "enforce", policy, true)).inc_by(0);
     }
     registry.register(
         "pod_security_evaluations",
@@ -62,11 +62,16 @@ fn labels(request: &Request<'_>) -> RequestLabels {
 }
 
 /// Counts an evaluation. `mode` is `enforce`, `audit` or `warn`.
-pub fn evaluated(request: &Request<'_>, mode: &'static str, policy: LevelVersion, allowed: bool) {
-    EVALUATIONS.get_or_create(&evaluation(labels(request), mode, policy, allowed)).inc();
+pub fn record_evaluation(
+    request: &Request<'_>,
+    mode: &'static str,
+    policy: LevelVersion,
+    allowed: bool,
+) {
+    EVALUATIONS.get_or_create(&evaluation_labels(labels(request), mode, policy, allowed)).inc();
 }
 
-fn evaluation(
+fn evaluation_labels(
     request: RequestLabels,
     mode: &'static str,
     policy: LevelVersion,
@@ -84,7 +89,7 @@ fn evaluation(
 }
 
 /// Counts an exempt request.
-pub fn exempted(request: &Request<'_>) {
+pub fn count_exemption(request: &Request<'_>) {
     EXEMPTIONS.get_or_create(&labels(request)).inc();
 }
 
@@ -99,9 +104,9 @@ mod tests {
         register(&mut registry);
         let text = kontiki_metrics::text(&registry).unwrap();
         for name in ["pod_security_exemptions_total", "pod_security_evaluations_total"] {
-            let begin = format!("{name}{{");
+            let prefix = format!("{name}{{");
             assert!(
-                text.lines().any(|line| line.starts_with(&begin) && line.contains("\"create\"")),
+                text.lines().any(|line| line.starts_with(&prefix) && line.contains("\"create\"")),
                 "{name}: {text}"
             );
         }

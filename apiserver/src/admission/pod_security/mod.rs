@@ -42,7 +42,7 @@ const WORKLOADS: [(&str, &str, &str); 8] = [
     ("batch", "cronjobs", "/spec/jobTemplate/spec/template"),
 ];
 /// Audit annotation that records the enforced level and version.
-const ENFORCED: &str = "pod-security.kubernetes.io/enforce-policy";
+const ENFORCE_ANNOTATION: &str = "pod-security.kubernetes.io/enforce-policy";
 /// Maximum number of existing pods to check when a namespace's enforce level changes.
 const CHECKED_PODS_MAX: usize = 3000;
 
@@ -55,9 +55,9 @@ impl Plugin for PodSecurity {
     }
 
     fn handles(&self, request: &Request<'_>) -> bool {
-        let write = matches!(request.operation, Operation::Create | Operation::Update);
+        let is_write = matches!(request.operation, Operation::Create | Operation::Update);
         let pods = request.is(&PODS) || request.is_subresource(&PODS, "ephemeralcontainers");
-        write && (pods || request.is(&NAMESPACES) || template_of(request).is_some())
+        is_write && (pods || request.is(&NAMESPACES) || template_pointer(request).is_some())
     }
 
     async fn validate(
@@ -72,56 +72,60 @@ impl Plugin for PodSecurity {
         }
         let is_pod =
             request.resource.key.plural == PODS.plural && request.resource.key.group.is_empty();
-        let whose = [
+        let exemptions = [
             ("namespace", request.namespace, &self.0.exemptions.namespaces),
             ("user", &request.user.name, &self.0.exemptions.usernames),
         ];
-        if let Some((what, ..)) =
-            whose.into_iter().find(|(_, name, exempt)| exempt.iter().any(|exempt| exempt == name))
+        if let Some((reason, ..)) = exemptions
+            .into_iter()
+            .find(|(_, name, exempt)| exempt.iter().any(|exempt| exempt == name))
         {
-            exempt(request, what);
+            record_exemption(request, reason);
             return Ok(());
         }
         let namespace = lookup::find(&context.storage, &NAMESPACES, "", request.namespace)
             .await?
             .unwrap_or_default();
-        let (policy, errors) = Policy::of(&namespace, self.0.defaults);
+        let (policy, errors) = Policy::from_labels(&namespace, self.0.defaults);
         if errors.is_empty() && policy.is_privileged() {
             if is_pod {
-                request.annotate(ENFORCED, policy.enforce.to_string());
-                metrics::evaluated(request, "enforce", policy.enforce, true);
+                request.annotate(ENFORCE_ANNOTATION, policy.enforce.to_string());
+                metrics::record_evaluation(request, "enforce", policy.enforce, true);
             }
             return Ok(());
         }
-        if is_pod && request.operation == Operation::Update && !pod::differs(object, old) {
+        if is_pod
+            && request.operation == Operation::Update
+            && !pod::is_significant_update(object, old)
+        {
             return Ok(());
         }
-        let holder = if is_pod {
+        let template = if is_pod {
             Some(object)
         } else {
-            template_of(request).and_then(|pointer| object.at(pointer))
+            template_pointer(request).and_then(|pointer| object.at(pointer))
         };
-        let Some(holder) = holder else { return Ok(()) };
-        if self.is_exempt_class(holder) {
-            exempt(request, "runtimeClass");
+        let Some(template) = template else { return Ok(()) };
+        if self.is_exempt_class(template) {
+            record_exemption(request, "runtimeClass");
             return Ok(());
         }
-        let runtime = match Runtime::read(&context.storage, holder).await? {
+        let runtime = match Runtime::read(&context.storage, template).await? {
             // A workload may be created before its RuntimeClass. Its pods are checked when they are
             // created.
             Runtime::Unknown if !is_pod => Runtime::Containers,
             runtime => runtime,
         };
-        apply_policy(request, &policy, &Pod { runtime, ..Pod::of(holder) }, is_pod)
+        apply_policy(request, &policy, &Pod { runtime, ..Pod::new(template) }, is_pod)
     }
 }
 
 /// JSON pointer to the pod template, if the request is for a workload.
-fn template_of(request: &Request<'_>) -> Option<&'static str> {
+fn template_pointer(request: &Request<'_>) -> Option<&'static str> {
     let key = &request.resource.key;
-    let known =
+    let workload =
         WORKLOADS.iter().find(|(group, plural, _)| *group == key.group && *plural == key.plural);
-    known.filter(|_| request.subresource.is_empty()).map(|(_, _, pointer)| *pointer)
+    workload.filter(|_| request.subresource.is_empty()).map(|(_, _, pointer)| *pointer)
 }
 
 fn apply_policy(
@@ -131,28 +135,29 @@ fn apply_policy(
     enforce: bool,
 ) -> Result<(), Status> {
     let enforced = if enforce {
-        request.annotate(ENFORCED, policy.enforce.to_string());
+        request.annotate(ENFORCE_ANNOTATION, policy.enforce.to_string());
         let violations = evaluate(policy.enforce, pod);
-        metrics::evaluated(request, "enforce", policy.enforce, violations.is_none());
+        metrics::record_evaluation(request, "enforce", policy.enforce, violations.is_none());
         violations
     } else {
         None
     };
-    let noted = |mode: &'static str, level: LevelVersion| -> Option<Violations> {
+    let evaluate_mode = |mode: &'static str, level: LevelVersion| -> Option<Violations> {
         let violations = evaluate(level, pod)?;
-        metrics::evaluated(request, mode, level, false);
+        metrics::record_evaluation(request, mode, level, false);
         Some(violations)
     };
-    if let Some(violations) = noted("audit", policy.audit) {
+    if let Some(violations) = evaluate_mode("audit", policy.audit) {
         let text =
             format!("would violate PodSecurity \"{}\": {}", policy.audit, violations.details());
         request.annotate("pod-security.kubernetes.io/audit-violations", text);
     }
     if let Some(violations) = enforced {
-        let why = format!("violates PodSecurity \"{}\": {}", policy.enforce, violations.details());
-        return Err(request.forbidden(why));
+        let message =
+            format!("violates PodSecurity \"{}\": {}", policy.enforce, violations.details());
+        return Err(request.forbidden(message));
     }
-    if let Some(violations) = noted("warn", policy.warn) {
+    if let Some(violations) = evaluate_mode("warn", policy.warn) {
         request.warn(format!(
             "would violate PodSecurity \"{}\": {}",
             policy.warn,
@@ -163,9 +168,9 @@ fn apply_policy(
 }
 
 /// Counts an exemption and records its reason in an audit annotation.
-fn exempt(request: &Request<'_>, what: &str) {
-    metrics::exempted(request);
-    request.annotate("pod-security.kubernetes.io/exempt", what);
+fn record_exemption(request: &Request<'_>, reason: &str) {
+    metrics::count_exemption(request);
+    request.annotate("pod-security.kubernetes.io/exempt", reason);
 }
 
 impl PodSecurity {
@@ -178,15 +183,16 @@ impl PodSecurity {
         object: &Value,
         old: &Value,
     ) -> Result<(), Status> {
-        let (policy, errors) = Policy::of(object, self.0.defaults);
-        let (before, known) = Policy::of(old, self.0.defaults);
-        if !errors.is_empty() && (request.operation == Operation::Create || errors != known) {
+        let (policy, errors) = Policy::from_labels(object, self.0.defaults);
+        let (old_policy, old_errors) = Policy::from_labels(old, self.0.defaults);
+        if !errors.is_empty() && (request.operation == Operation::Create || errors != old_errors) {
             return Err(Status::invalid("", "Namespace", meta::name(object), &errors));
         }
         let name = meta::name(object);
         let is_new = request.operation == Operation::Create;
         if !is_new
-            && (policy.enforce == before.enforce || !policy.enforce.is_stricter(before.enforce))
+            && (policy.enforce == old_policy.enforce
+                || !policy.enforce.is_stricter(old_policy.enforce))
         {
             return Ok(());
         }
@@ -206,55 +212,77 @@ impl PodSecurity {
         let mut pods = lookup::list(&context.storage, &PODS, name);
         pods.retain(|pod| !self.is_exempt_class(pod));
         let classes = lookup::list(&context.storage, &RUNTIME_CLASSES, "");
-        warnings_of(&policy, name, &pods, &classes)
+        existing_pod_warnings(&policy, name, &pods, &classes)
             .into_iter()
             .for_each(|warning| request.warn(warning));
         Ok(())
     }
 
     /// Whether the RuntimeClass of a pod or pod template is exempt.
-    fn is_exempt_class(&self, holder: &Value) -> bool {
-        let class = text(holder, "/spec/runtimeClassName");
+    fn is_exempt_class(&self, object: &Value) -> bool {
+        let class = text(object, "/spec/runtimeClassName");
         self.0.exemptions.runtime_classes.iter().any(|exempt| exempt == class)
     }
 }
 
-fn warnings_of(policy: &Policy, namespace: &str, pods: &[Value], classes: &[Value]) -> Vec<String> {
-    let mut groups: Vec<(String, String, usize)> = Vec::new();
+/// Existing pods that violate a level for the same reasons.
+struct ViolationGroup {
+    reasons: String,
+    /// The lowest name among the pods.
+    first_pod: String,
+    pod_count: usize,
+}
+
+fn existing_pod_warnings(
+    policy: &Policy,
+    namespace: &str,
+    pods: &[Value],
+    classes: &[Value],
+) -> Vec<String> {
+    let mut groups: Vec<ViolationGroup> = Vec::new();
     for pod in pods.iter().take(CHECKED_PODS_MAX) {
-        let checked = Pod { runtime: Runtime::find(classes, pod), ..Pod::of(pod) };
+        let checked = Pod { runtime: Runtime::find(classes, pod), ..Pod::new(pod) };
         let Some(violations) = evaluate(policy.enforce, &checked) else { continue };
         let reasons = violations.reasons();
-        match groups.iter_mut().find(|(known, ..)| *known == reasons) {
-            Some((_, first, count)) => {
-                *count += 1;
-                if text(pod, "/metadata/name") < first.as_str() {
-                    meta::name(pod).clone_into(first);
+        match groups.iter_mut().find(|group| group.reasons == reasons) {
+            Some(group) => {
+                group.pod_count += 1;
+                if text(pod, "/metadata/name") < group.first_pod.as_str() {
+                    meta::name(pod).clone_into(&mut group.first_pod);
                 }
             }
-            None => groups.push((reasons, meta::name(pod).to_owned(), 1)),
+            None => groups.push(ViolationGroup {
+                reasons,
+                first_pod: meta::name(pod).to_owned(),
+                pod_count: 1,
+            }),
         }
     }
     let count = pods.len();
-    let partly = (count > CHECKED_PODS_MAX).then(|| {
+    let truncation_warning = (count > CHECKED_PODS_MAX).then(|| {
         format!(
             "new PodSecurity enforce level only checked against the first {CHECKED_PODS_MAX} of \
              {count} existing pods"
         )
     });
-    let head = (!groups.is_empty()).then(|| {
+    let heading = (!groups.is_empty()).then(|| {
         format!(
             "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \
              \"{}\"",
             policy.enforce
         )
     });
-    let line = |(reasons, name, count): &(String, String, usize)| match count {
-        1 => format!("{name}: {reasons}"),
-        2 => format!("{name} (and 1 other pod): {reasons}"),
-        count => format!("{name} (and {} other pods): {reasons}", count - 1),
-    };
-    partly.into_iter().chain(head).chain(groups.iter().map(line).collect::<BTreeSet<_>>()).collect()
+    let line =
+        |ViolationGroup { reasons, first_pod: name, pod_count }: &ViolationGroup| match pod_count {
+            1 => format!("{name}: {reasons}"),
+            2 => format!("{name} (and 1 other pod): {reasons}"),
+            count => format!("{name} (and {} other pods): {reasons}", count - 1),
+        };
+    truncation_warning
+        .into_iter()
+        .chain(heading)
+        .chain(groups.iter().map(line).collect::<BTreeSet<_>>())
+        .collect()
 }
 
 #[cfg(test)]

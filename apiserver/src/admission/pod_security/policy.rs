@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 
 use super::{
     baseline,
-    pod::{Finding, Pod},
+    pod::{Pod, Violation},
     restricted, runtime,
 };
 
 /// Error message for an invalid level.
-pub const LEVELS: &str = "must be one of privileged, baseline, restricted";
+pub const INVALID_LEVEL: &str = "must be one of privileged, baseline, restricted";
 /// Error message for an invalid version.
-pub const VERSIONS: &str = "must be \"latest\" or \"v1.x\"";
+pub const INVALID_VERSION: &str = "must be \"latest\" or \"v1.x\"";
 
 /// A Pod Security Standards level, ordered by strictness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,8 +54,8 @@ impl LevelVersion {
     }
 
     /// Whether this version includes the checks introduced in `minor`.
-    fn has(self, minor: u32) -> bool {
-        self.minor.is_none_or(|own| own >= minor)
+    fn is_at_least(self, minor: u32) -> bool {
+        self.minor.is_none_or(|version| version >= minor)
     }
 }
 
@@ -80,25 +80,25 @@ pub struct Policy {
 impl Policy {
     /// Reads a namespace's labels, falling back to `defaults`. Also returns errors for invalid
     /// labels; an invalid enforce level counts as `restricted`.
-    pub fn of(namespace: &Value, defaults: Self) -> (Self, Vec<FieldError>) {
+    pub fn from_labels(namespace: &Value, defaults: Self) -> (Self, Vec<FieldError>) {
         let mut errors = Vec::new();
-        let mut mode = |mode: &str, mut found: LevelVersion| {
+        let mut mode = |mode: &str, mut level_version: LevelVersion| {
             let key = format!("pod-security.kubernetes.io/{mode}");
             if let Some(text) = meta::label(namespace, &key) {
-                found.level = level(text).unwrap_or_else(|| {
-                    errors.push(wrong(&key, text, LEVELS));
+                level_version.level = parse_level(text).unwrap_or_else(|| {
+                    errors.push(invalid_label(&key, text, INVALID_LEVEL));
                     // On an invalid level, `enforce` fails closed; `audit` and `warn` fail open.
                     if mode == "enforce" { Level::Restricted } else { Level::Privileged }
                 });
             }
             let key = format!("{key}-version");
             if let Some(text) = meta::label(namespace, &key) {
-                found.minor = minor(text).unwrap_or_else(|| {
-                    errors.push(wrong(&key, text, VERSIONS));
+                level_version.minor = parse_minor(text).unwrap_or_else(|| {
+                    errors.push(invalid_label(&key, text, INVALID_VERSION));
                     None
                 });
             }
-            found
+            level_version
         };
         let Self { enforce, audit, warn } = defaults;
         let mut policy = Self {
@@ -111,7 +111,7 @@ impl Policy {
         // Default `warn` to the enforce level, so that creating a workload warns if its pods will
         // be rejected.
         if label("warn").is_none()
-            && label("enforce").and_then(level).is_some()
+            && label("enforce").and_then(parse_level).is_some()
             && policy.enforce.level > policy.warn.level
         {
             policy.warn.level = policy.enforce.level;
@@ -132,10 +132,13 @@ impl Policy {
             label("").or_else(|| label("-version")).is_some()
         };
         let modes = [("enforce", self.enforce), ("audit", self.audit), ("warn", self.warn)];
-        let descriptions = modes
-            .iter()
-            .filter(|(mode, wanted)| wanted.level != Level::Privileged && is_labelled(mode));
-        descriptions.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
+        let descriptions = modes.iter().filter(|(mode, level_version)| {
+            level_version.level != Level::Privileged && is_labelled(mode)
+        });
+        descriptions
+            .map(|(mode, level_version)| format!("{mode}={level_version}"))
+            .collect::<Vec<_>>()
+            .join(", ")
     }
 
     /// Whether all modes are `privileged`, so that no checks apply.
@@ -144,12 +147,12 @@ impl Policy {
     }
 }
 
-fn wrong(key: &str, value: &str, why: &str) -> FieldError {
-    FieldError::invalid(format!("metadata.labels[{key}]"), &json!(value), why)
+fn invalid_label(key: &str, value: &str, reason: &str) -> FieldError {
+    FieldError::invalid(format!("metadata.labels[{key}]"), &json!(value), reason)
 }
 
 /// Parses a level name.
-pub fn level(text: &str) -> Option<Level> {
+pub fn parse_level(text: &str) -> Option<Level> {
     match text {
         "privileged" => Some(Level::Privileged),
         "baseline" => Some(Level::Baseline),
@@ -159,72 +162,73 @@ pub fn level(text: &str) -> Option<Level> {
 }
 
 /// Parses the minor number of a version such as `v1.25`; `Some(None)` for `latest`.
-pub fn minor(text: &str) -> Option<Option<u32>> {
+pub fn parse_minor(text: &str) -> Option<Option<u32>> {
     if text == "latest" {
         return Some(None);
     }
     let digits = text.strip_prefix("v1.")?;
-    let plain = !digits.is_empty()
+    let is_canonical = !digits.is_empty()
         && digits.bytes().all(|byte| byte.is_ascii_digit())
         && (digits == "0" || !digits.starts_with('0'));
-    if plain { digits.parse().ok().map(Some) } else { None }
+    if is_canonical { digits.parse().ok().map(Some) } else { None }
 }
 
 /// The checks that a pod failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Violations(Vec<Finding>);
+pub struct Violations(Vec<Violation>);
 
 impl Violations {
     /// Each reason with its details.
     pub fn details(&self) -> String {
-        let texts = self.0.iter().map(|finding| format!("{} ({})", finding.reason, finding.detail));
+        let texts =
+            self.0.iter().map(|violation| format!("{} ({})", violation.reason, violation.detail));
         texts.collect::<Vec<_>>().join(", ")
     }
 
     /// The reasons without details.
     pub fn reasons(&self) -> String {
-        self.0.iter().map(|finding| finding.reason.clone()).collect::<Vec<_>>().join(", ")
+        self.0.iter().map(|violation| violation.reason.clone()).collect::<Vec<_>>().join(", ")
     }
 }
 
 /// Returns a pod's violations of `policy`, if any. Baseline checks come first; each level's checks
 /// are ordered by name.
 pub fn evaluate(policy: LevelVersion, pod: &Pod<'_>) -> Option<Violations> {
-    let has = |minor| policy.has(minor);
+    let is_at_least = |minor| policy.is_at_least(minor);
     let baseline = policy.level >= Level::Baseline;
     let restricted = policy.level == Level::Restricted;
-    let windows = has(25) && pod.is_windows();
+    let windows = is_at_least(25) && pod.is_windows();
     // Root in a pod's user namespace is not root on the node.
-    let mapped = has(35) && pod.has_own_users();
-    let when = |condition: bool, check: fn(&Pod<'_>) -> Option<Finding>| {
+    let has_user_namespace = is_at_least(35) && pod.has_user_namespace();
+    let check_if = |condition: bool, check: fn(&Pod<'_>) -> Option<Violation>| {
         if condition { check(pod) } else { None }
     };
-    let hardened_capabilities = restricted && has(22);
-    let hardened_seccomp = restricted && has(19);
-    let hardened_proc_mount = restricted && has(35);
-    let findings = [
-        when(baseline, baseline::app_armor),
-        when(baseline && !hardened_capabilities, baseline::capabilities),
-        when(baseline, baseline::host_namespaces),
-        when(baseline && !restricted, baseline::host_paths),
-        when(baseline, baseline::host_ports),
-        when(baseline && has(34), baseline::probe_hosts),
-        when(baseline, baseline::privileged),
-        when(baseline && !hardened_proc_mount && !mapped, baseline::proc_mount),
-        if baseline { baseline::selinux(pod, has(31)) } else { None },
-        when(baseline && !hardened_seccomp && !has(19), baseline::seccomp_annotations),
-        when(baseline && !hardened_seccomp && has(19), baseline::seccomp),
-        if baseline { baseline::sysctls(pod, has) } else { None },
-        when(baseline, baseline::host_process),
-        when(baseline, runtime::check),
-        when(restricted && has(8) && !windows, restricted::privilege_escalation),
-        when(hardened_capabilities && !windows, restricted::capabilities),
-        when(hardened_proc_mount, baseline::proc_mount),
-        when(restricted, restricted::volumes),
-        when(restricted && !mapped, restricted::run_as_non_root),
-        when(restricted && has(23) && !mapped, restricted::run_as_user),
-        when(hardened_seccomp && !windows, restricted::seccomp),
+    let hardened_capabilities = restricted && is_at_least(22);
+    let hardened_seccomp = restricted && is_at_least(19);
+    let hardened_proc_mount = restricted && is_at_least(35);
+    let violations = [
+        check_if(baseline, baseline::app_armor),
+        check_if(baseline && !hardened_capabilities, baseline::capabilities),
+        check_if(baseline, baseline::host_namespaces),
+        check_if(baseline && !restricted, baseline::host_paths),
+        check_if(baseline, baseline::host_ports),
+        check_if(baseline && is_at_least(34), baseline::probe_hosts),
+        check_if(baseline, baseline::privileged),
+        check_if(baseline && !hardened_proc_mount && !has_user_namespace, baseline::proc_mount),
+        if baseline { baseline::selinux(pod, is_at_least(31)) } else { None },
+        check_if(baseline && !hardened_seccomp && !is_at_least(19), baseline::seccomp_annotations),
+        check_if(baseline && !hardened_seccomp && is_at_least(19), baseline::seccomp),
+        if baseline { baseline::sysctls(pod, is_at_least) } else { None },
+        check_if(baseline, baseline::host_process),
+        check_if(baseline, runtime::check),
+        check_if(restricted && is_at_least(8) && !windows, restricted::privilege_escalation),
+        check_if(hardened_capabilities && !windows, restricted::capabilities),
+        check_if(hardened_proc_mount, baseline::proc_mount),
+        check_if(restricted, restricted::volumes),
+        check_if(restricted && !has_user_namespace, restricted::run_as_non_root),
+        check_if(restricted && is_at_least(23) && !has_user_namespace, restricted::run_as_user),
+        check_if(hardened_seccomp && !windows, restricted::seccomp),
     ];
-    let findings: Vec<Finding> = findings.into_iter().flatten().collect();
-    (!findings.is_empty()).then_some(Violations(findings))
+    let violations: Vec<Violation> = violations.into_iter().flatten().collect();
+    (!violations.is_empty()).then_some(Violations(violations))
 }

@@ -4,7 +4,7 @@
 use kontiki_api::{object::text, registry, resources::RUNTIME_CLASSES, status::Status};
 use serde_json::Value;
 
-use super::pod::{Finding, Pod, finding};
+use super::pod::{Pod, Violation, violation};
 use crate::storage::Storage;
 
 /// The kubelet's handler for plain processes.
@@ -25,7 +25,7 @@ pub enum Runtime {
 impl Runtime {
     /// The runtime that a RuntimeClass selects. `class` is `None` if the RuntimeClass was not
     /// found.
-    pub fn of_class(class: Option<&Value>) -> Self {
+    pub fn from_class(class: Option<&Value>) -> Self {
         match class.map(|class| text(class, "/handler")) {
             Some(PROCESS_HANDLER) => Self::Processes,
             Some(_) => Self::Containers,
@@ -35,14 +35,14 @@ impl Runtime {
 
     /// Determines the runtime of a pod or template with a consistent read, because the cache may
     /// still hold a deleted RuntimeClass of the same name.
-    pub async fn read(storage: &Storage, holder: &Value) -> Result<Self, Status> {
-        let name = class_name(holder);
+    pub async fn read(storage: &Storage, object: &Value) -> Result<Self, Status> {
+        let name = class_name(object);
         if name.is_empty() {
             return Ok(Self::Containers);
         }
         let resource = registry::of(&RUNTIME_CLASSES).ok_or_else(Status::no_such_path)?;
         match storage.get(resource, "", name).await {
-            Ok(class) => Ok(Self::of_class(Some(&class.encoded.value_without_owners()))),
+            Ok(class) => Ok(Self::from_class(Some(&class.encoded.value_without_owners()))),
             Err(status) if status.code == 404 => Ok(Self::Unknown),
             Err(status) => Err(status),
         }
@@ -53,28 +53,28 @@ impl Runtime {
         match class_name(pod) {
             "" => Self::Containers,
             name => {
-                Self::of_class(classes.iter().find(|class| text(class, "/metadata/name") == name))
+                Self::from_class(classes.iter().find(|class| text(class, "/metadata/name") == name))
             }
         }
     }
 }
 
-fn class_name(holder: &Value) -> &str {
-    text(holder, "/spec/runtimeClassName")
+fn class_name(object: &Value) -> &str {
+    text(object, "/spec/runtimeClassName")
 }
 
-pub fn check(pod: &Pod<'_>) -> Option<Finding> {
+pub fn check(pod: &Pod<'_>) -> Option<Violation> {
     let name = text(pod.spec, "/runtimeClassName");
     match pod.runtime {
         Runtime::Containers => None,
-        Runtime::Processes => finding(
+        Runtime::Processes => violation(
             "plain processes",
             format!(
                 "RuntimeClass {name:?} has the handler {PROCESS_HANDLER:?}, which exposes the \
                  node's file system"
             ),
         ),
-        Runtime::Unknown => finding(
+        Runtime::Unknown => violation(
             "unknown runtime",
             format!("RuntimeClass {name:?} does not exist, so its handler cannot be checked"),
         ),

@@ -12,11 +12,12 @@ fn level(text: &str) -> policy::LevelVersion {
         "pod-security.kubernetes.io/enforce": level,
         "pod-security.kubernetes.io/enforce-version": version,
     });
-    Policy::of(&json!({"metadata": {"labels": labels}}), Policy::default()).0.enforce
+    Policy::from_labels(&json!({"metadata": {"labels": labels}}), Policy::default()).0.enforce
 }
 
-fn broken(text: &str, pod: &Value) -> String {
-    evaluate(level(text), &Pod::of(pod)).map_or_else(String::new, |violations| violations.details())
+fn violation_details(text: &str, pod: &Value) -> String {
+    evaluate(level(text), &Pod::new(pod))
+        .map_or_else(String::new, |violations| violations.details())
 }
 
 fn hardened() -> Value {
@@ -38,9 +39,9 @@ fn hardened() -> Value {
 #[test]
 fn pod_without_security_context_passes_baseline_and_fails_restricted() {
     let plain = json!({"spec": {"containers": [{"name": "c"}, {"name": "d"}]}});
-    assert_eq!(broken("baseline", &plain), "");
+    assert_eq!(violation_details("baseline", &plain), "");
     assert_eq!(
-        broken("restricted", &plain),
+        violation_details("restricted", &plain),
         "allowPrivilegeEscalation != false (containers \"c\", \"d\" must set \
          securityContext.allowPrivilegeEscalation=false), unrestricted capabilities (containers \
          \"c\", \"d\" must set securityContext.capabilities.drop=[\"ALL\"]), runAsNonRoot != true \
@@ -48,7 +49,7 @@ fn pod_without_security_context_passes_baseline_and_fails_restricted() {
          seccompProfile (pod or containers \"c\", \"d\" must set \
          securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\")"
     );
-    assert_eq!(broken("restricted", &hardened()), "");
+    assert_eq!(violation_details("restricted", &hardened()), "");
 }
 
 #[test]
@@ -56,7 +57,7 @@ fn proc_mount_check_is_ordered_with_restricted_checks_from_v1_35() {
     let mut pod = hardened();
     pod["spec"]["containers"][0]["securityContext"] =
         json!({"procMount": "Unmasked", "capabilities": {"drop": ["ALL"]}});
-    let reasons = |text: &str| evaluate(level(text), &Pod::of(&pod)).unwrap().reasons();
+    let reasons = |text: &str| evaluate(level(text), &Pod::new(&pod)).unwrap().reasons();
     assert_eq!(reasons("restricted:v1.34"), "procMount, allowPrivilegeEscalation != false");
     assert_eq!(reasons("restricted"), "allowPrivilegeEscalation != false, procMount");
 }
@@ -70,8 +71,8 @@ fn old_versions_check_seccomp_annotations_of_existing_containers_only() {
             "spec": {"containers": [{"name": name}]},
         })
     };
-    assert!(broken("baseline:v1.18", &pod("c")).starts_with("seccompProfile"));
-    assert_eq!(broken("baseline:v1.18", &pod("d")), "");
+    assert!(violation_details("baseline:v1.18", &pod("c")).starts_with("seccompProfile"));
+    assert_eq!(violation_details("baseline:v1.18", &pod("d")), "");
 }
 
 #[test]
@@ -81,7 +82,8 @@ fn violations_use_kubernetes_messages() {
             "spec": {"containers": [{"name": "c", "securityContext": context}]},
         })
     };
-    let of_pod = |context: Value| json!({"spec": {"securityContext": context, "containers": []}});
+    let pod_context =
+        |context: Value| json!({"spec": {"securityContext": context, "containers": []}});
     for (pod, expected) in [
         (
             context(json!({"privileged": true})),
@@ -113,25 +115,27 @@ fn violations_use_kubernetes_messages() {
             "procMount (container \"c\" must not set securityContext.procMount to \"Unmasked\")",
         ),
         (
-            of_pod(json!({"seLinuxOptions": {"type": "spc_t", "user": "u"}})),
+            pod_context(json!({"seLinuxOptions": {"type": "spc_t", "user": "u"}})),
             "seLinuxOptions (pod set forbidden securityContext.seLinuxOptions: type \"spc_t\"; \
              user may not be set)",
         ),
         (
-            of_pod(json!({"seccompProfile": {"type": "Unconfined"}})),
+            pod_context(json!({"seccompProfile": {"type": "Unconfined"}})),
             "seccompProfile (pod must not set securityContext.seccompProfile.type to \
              \"Unconfined\")",
         ),
         (
-            of_pod(json!({"sysctls": [{"name": "kernel.msgmax"}, {"name": "net.ipv4.tcp_rmem"}]})),
+            pod_context(
+                json!({"sysctls": [{"name": "kernel.msgmax"}, {"name": "net.ipv4.tcp_rmem"}]}),
+            ),
             "forbidden sysctls (kernel.msgmax)",
         ),
         (
-            of_pod(json!({"appArmorProfile": {"type": "Unconfined"}})),
+            pod_context(json!({"appArmorProfile": {"type": "Unconfined"}})),
             "forbidden AppArmor profile (pod must not set AppArmor profile type to \"Unconfined\")",
         ),
         (
-            of_pod(json!({"windowsOptions": {"hostProcess": true}})),
+            pod_context(json!({"windowsOptions": {"hostProcess": true}})),
             "hostProcess (pod must not set securityContext.windowsOptions.hostProcess=true)",
         ),
         (
@@ -146,18 +150,18 @@ fn violations_use_kubernetes_messages() {
             "probe or lifecycle host (container \"c\" uses probe or lifecycle host \"1.2.3.4\")",
         ),
     ] {
-        assert_eq!(broken("baseline", &pod), expected);
-        assert_eq!(broken("privileged", &pod), "");
+        assert_eq!(violation_details("baseline", &pod), expected);
+        assert_eq!(violation_details("privileged", &pod), "");
     }
     let mut root = hardened();
     root["spec"]["securityContext"]["runAsUser"] = json!(0);
     root["spec"]["volumes"] = json!([{"name": "n", "nfs": {}}]);
     assert_eq!(
-        broken("restricted", &root),
+        violation_details("restricted", &root),
         "restricted volume types (volume \"n\" uses restricted volume type \"nfs\"), runAsUser=0 \
          (pod must not set runAsUser=0)"
     );
-    let reasons = broken("restricted", &context(json!({"privileged": true})));
+    let reasons = violation_details("restricted", &context(json!({"privileged": true})));
     assert!(
         reasons.starts_with("privileged (")
             && reasons.contains("), allowPrivilegeEscalation != false ("),
@@ -168,17 +172,19 @@ fn violations_use_kubernetes_messages() {
 #[test]
 fn checks_depend_on_policy_version() {
     let tcp = json!({"spec": {"securityContext": {"sysctls": [{"name": "net.ipv4.tcp_rmem"}]}}});
-    assert_eq!(broken("baseline:v1.31", &tcp), "forbidden sysctls (net.ipv4.tcp_rmem)");
-    assert_eq!(broken("baseline:v1.32", &tcp), "");
+    assert_eq!(violation_details("baseline:v1.31", &tcp), "forbidden sysctls (net.ipv4.tcp_rmem)");
+    assert_eq!(violation_details("baseline:v1.32", &tcp), "");
     let probe = json!({
         "spec": {"containers": [{"name": "c", "livenessProbe": {"tcpSocket": {"host": "a"}}}]},
     });
-    assert_eq!(broken("baseline:v1.33", &probe), "");
-    let mut mapped = hardened();
-    mapped["spec"]["securityContext"]["runAsNonRoot"] = json!(null);
-    mapped["spec"]["hostUsers"] = json!(false);
-    assert_eq!(broken("restricted", &mapped), "");
-    assert!(broken("restricted:v1.34", &mapped).starts_with("runAsNonRoot != true"));
+    assert_eq!(violation_details("baseline:v1.33", &probe), "");
+    let mut user_namespaced = hardened();
+    user_namespaced["spec"]["securityContext"]["runAsNonRoot"] = json!(null);
+    user_namespaced["spec"]["hostUsers"] = json!(false);
+    assert_eq!(violation_details("restricted", &user_namespaced), "");
+    assert!(
+        violation_details("restricted:v1.34", &user_namespaced).starts_with("runAsNonRoot != true")
+    );
 }
 
 #[test]
@@ -188,11 +194,11 @@ fn update_is_rechecked_only_if_images_or_containers_change() {
             "spec": {"activeDeadlineSeconds": deadline, "containers": [{"image": image}]},
         })
     };
-    assert!(pod::differs(&pod("b", 1), &pod("a", 1)));
-    assert!(!pod::differs(&pod("a", 1), &pod("a", 2)));
+    assert!(pod::is_significant_update(&pod("b", 1), &pod("a", 1)));
+    assert!(!pod::is_significant_update(&pod("a", 1), &pod("a", 2)));
     let mut debugged = pod("a", 1);
     debugged["spec"]["ephemeralContainers"] = json!([{"image": "a"}]);
-    assert!(pod::differs(&debugged, &pod("a", 1)));
+    assert!(pod::is_significant_update(&debugged, &pod("a", 1)));
 }
 
 #[test]
@@ -201,7 +207,8 @@ fn invalid_labels_are_rejected_and_existing_violations_warn() {
         "pod-security.kubernetes.io/enforce": "strict",
         "pod-security.kubernetes.io/warn-version": "1.2",
     });
-    let (policy, errors) = Policy::of(&json!({"metadata": {"labels": labels}}), Policy::default());
+    let (policy, errors) =
+        Policy::from_labels(&json!({"metadata": {"labels": labels}}), Policy::default());
     let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
     assert_eq!(
         texts,
@@ -216,7 +223,7 @@ fn invalid_labels_are_rejected_and_existing_violations_warn() {
     let pod = |name: &str| json!({"metadata": {"name": name}, "spec": {"hostPID": true}});
     let policy = Policy { enforce: level("baseline:v1.30"), ..Policy::default() };
     assert_eq!(
-        warnings_of(
+        existing_pod_warnings(
             &policy,
             "a",
             &[pod("y"), pod("x"), json!({"metadata": {"name": "z"}, "spec": {}})],
@@ -252,8 +259,9 @@ async fn cluster_defaults_and_exemptions_are_applied() {
     };
     for namespace in ["default", "kube-system"] {
         let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts");
-        let account = json!({"metadata": {"name": "default"}});
-        testing::call(&handle, &UserInfo::apiserver(), http::Method::POST, &path, &account).await;
+        let service_account = json!({"metadata": {"name": "default"}});
+        testing::call(&handle, &UserInfo::apiserver(), http::Method::POST, &path, &service_account)
+            .await;
     }
     let pod = |name: &str| {
         json!({
@@ -261,21 +269,21 @@ async fn cluster_defaults_and_exemptions_are_applied() {
             "spec": {"hostPID": true, "containers": [{"name": "c", "image": "a"}]},
         })
     };
-    let (code, refused) = create("ann", "default", &pod("a")).await;
-    assert_eq!(code, 403, "{refused}");
+    let (code, rejection) = create("ann", "default", &pod("a")).await;
+    assert_eq!(code, 403, "{rejection}");
     assert!(
-        refused["message"].as_str().unwrap().contains("violates PodSecurity \"baseline:v1.30\""),
-        "{refused}"
+        rejection["message"].as_str().unwrap().contains("violates PodSecurity \"baseline:v1.30\""),
+        "{rejection}"
     );
     assert_eq!(create("root", "default", &pod("b")).await.0, 201);
     assert_eq!(create("ann", "kube-system", &pod("c")).await.0, 201);
     for (field, value) in [("enforce", "strict"), ("warn-version", "1")] {
-        let wrong = json!({
+        let invalid = json!({
             "apiVersion": "pod-security.admission.config.k8s.io/v1",
             "kind": "PodSecurityConfiguration",
             "defaults": {field: value},
         });
-        let error = Configuration::parse(wrong).unwrap_err().to_string();
+        let error = Configuration::parse(invalid).unwrap_err().to_string();
         assert!(
             error.starts_with(&format!("defaults.{field}: Invalid value: {value:?}: must be")),
             "{error}"

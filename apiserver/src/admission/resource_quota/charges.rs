@@ -37,19 +37,19 @@ pub struct Charge {
 
 /// The reason a charge was rejected.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Refusal {
+pub enum Rejection {
     /// A quota rejects the charge; holds Kubernetes' error message.
-    Exceeds(String),
+    Exceeded(String),
     /// The quotas could not be evaluated.
-    Unknown(Box<Status>),
+    EvaluationFailed(Box<Status>),
 }
 
-type Reply = oneshot::Sender<Result<(), Refusal>>;
+type Reply = oneshot::Sender<Result<(), Rejection>>;
 
 /// Pending charges against the quotas of one namespace.
 #[derive(Default)]
 pub struct ChargeQueue {
-    waiting: Mutex<Vec<(Charge, Reply)>>,
+    pending: Mutex<Vec<(Charge, Reply)>>,
     batch_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -62,69 +62,68 @@ impl ChargeQueue {
         storage: &Storage,
         namespace: &str,
         charge: Charge,
-    ) -> Result<(), Refusal> {
-        let (sender, mut answer) = oneshot::channel();
-        self.waiting.lock().push((charge, sender));
-        let turn = Arc::clone(&self.batch_lock).lock_owned().await;
-        let mut verdict = answer.try_recv();
+    ) -> Result<(), Rejection> {
+        let (sender, mut receiver) = oneshot::channel();
+        self.pending.lock().push((charge, sender));
+        let batch_guard = Arc::clone(&self.batch_lock).lock_owned().await;
+        let mut verdict = receiver.try_recv();
         if matches!(verdict, Err(TryRecvError::Empty)) {
-            let waiting = std::mem::take(&mut *self.waiting.lock());
+            let pending = std::mem::take(&mut *self.pending.lock());
             let storage = storage.clone();
             let namespace = namespace.to_owned();
-            let decided = tokio::spawn(async move {
-                answer_all(&storage, &namespace, waiting).await;
-                drop(turn);
+            let task = tokio::spawn(async move {
+                process_batch(&storage, &namespace, pending).await;
+                drop(batch_guard);
             });
             // If the task failed, no verdict was sent; that is handled below.
-            let _ = decided.await;
-            verdict = answer.try_recv();
+            let _ = task.await;
+            verdict = receiver.try_recv();
         }
-        let unknown = |_| {
-            Refusal::Unknown(Box::new(Status::internal_error(
+        let incomplete = |_| {
+            Rejection::EvaluationFailed(Box::new(Status::internal_error(
                 "resource quota evaluation did not complete",
             )))
         };
-        verdict.map_err(unknown)?
+        verdict.map_err(incomplete)?
     }
 }
 
-async fn answer_all(storage: &Storage, namespace: &str, waiting: Vec<(Charge, Reply)>) {
+async fn process_batch(storage: &Storage, namespace: &str, pending: Vec<(Charge, Reply)>) {
     // Skip cancelled requests: they will not store their objects.
-    let (charges, callers): (Vec<_>, Vec<_>) =
-        waiting.into_iter().filter(|(_, sender)| !sender.is_closed()).unzip();
-    let verdicts = settle(storage, namespace, &charges).await;
-    for (sender, verdict) in callers.into_iter().zip(verdicts) {
+    let (charges, senders): (Vec<_>, Vec<_>) =
+        pending.into_iter().filter(|(_, sender)| !sender.is_closed()).unzip();
+    let verdicts = evaluate_batch(storage, namespace, &charges).await;
+    for (sender, verdict) in senders.into_iter().zip(verdicts) {
         let _ = sender.send(verdict);
     }
 }
 
 impl Charge {
-    fn admit(&self, quota: &Value, now: Timestamp) -> Result<List, String> {
+    fn admit(&self, quota: &Value, now: Timestamp) -> Result<List, Rejection> {
         let evaluator = Evaluator::new(self.key.group, self.key.plural).with(&self.extended);
         let change =
             Change { evaluator, object: &self.object, old: &self.old, is_status: self.is_status };
-        let added = quota::admit(&change, quota, now)?;
+        let added = quota::admit(&change, quota, now)
+            .map_err(|error| Rejection::Exceeded(error.to_string()))?;
         Ok(if self.dry_run { List::default() } else { added })
     }
 }
 
-/// The usage that a charge adds to each quota, or the rejection message.
-type Verdict = Result<Vec<List>, String>;
+/// The usage that a charge adds to each quota, or its rejection.
+type Verdict = Result<Vec<List>, Rejection>;
 
 /// Evaluates charges in order and writes the added usage to the quotas.
-async fn settle(
+async fn evaluate_batch(
     storage: &Storage,
     namespace: &str,
     charges: &[Charge],
-) -> Vec<Result<(), Refusal>> {
+) -> Vec<Result<(), Rejection>> {
     match charge_all(storage, namespace, charges).await {
-        Ok(verdicts) => verdicts
-            .into_iter()
-            .map(|verdict| verdict.map(drop).map_err(Refusal::Exceeds))
+        Ok(verdicts) => verdicts.into_iter().map(|verdict| verdict.map(drop)).collect(),
+        Err(status) => charges
+            .iter()
+            .map(|_| Err(Rejection::EvaluationFailed(Box::new(status.clone()))))
             .collect(),
-        Err(status) => {
-            charges.iter().map(|_| Err(Refusal::Unknown(Box::new(status.clone())))).collect()
-        }
     }
 }
 
@@ -136,30 +135,32 @@ async fn charge_all(
     let resource = registry::of(&RESOURCE_QUOTAS).ok_or_else(Status::no_such_path)?;
     let mut quotas = Vec::new();
     for quota in lookup::list(storage, &RESOURCE_QUOTAS, namespace) {
-        quotas.extend(unless_gone(storage.begin(resource, namespace, meta::name(&quota)).await)?);
+        quotas.extend(ignore_not_found(
+            storage.begin(resource, namespace, meta::name(&quota)).await,
+        )?);
     }
     let now = Timestamp::now();
     let mut verdicts = decide(charges, &quotas, now);
     // Never reject a charge based on a stale cache.
-    if verdicts.iter().any(Result::is_err) && !are_current(&mut quotas).await? {
+    if verdicts.iter().any(Result::is_err) && !refresh_quotas(&mut quotas).await? {
         verdicts = decide(charges, &quotas, now);
     }
     for index in 0..quotas.len() {
         let before = verdicts.clone();
         let written = write(&mut quotas[index], index, charges, &mut verdicts, now).await;
-        let in_vain = |after: &Verdict| written.is_err() || after.is_err();
-        let in_vain: Vec<_> = before
+        let is_wasted = |after: &Verdict| written.is_err() || after.is_err();
+        let wasted: Vec<_> = before
             .iter()
             .zip(&verdicts)
-            .filter(|(_, after)| in_vain(after))
+            .filter(|(_, after)| is_wasted(after))
             .map(|(before, _)| before)
             .collect();
-        for (known, quota) in quotas.iter().enumerate().take(index) {
+        for (earlier_index, quota) in quotas.iter().enumerate().take(index) {
             roll_back(
                 storage,
                 namespace,
                 meta::name(quota.object()),
-                &sum(in_vain.iter().copied(), known),
+                &sum(wasted.iter().copied(), earlier_index),
             )
             .await;
         }
@@ -169,7 +170,7 @@ async fn charge_all(
 }
 
 /// Maps NotFound to `None`: a quota that was just deleted does not apply.
-fn unless_gone<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
+fn ignore_not_found<T>(result: Result<T, Status>) -> Result<Option<T>, Status> {
     match result {
         Err(status) if status.code == 404 => Ok(None),
         result => result.map(Some),
@@ -189,12 +190,12 @@ fn decide(charges: &[Charge], quotas: &[Transaction<'_>], now: Timestamp) -> Vec
 }
 
 /// Refreshes the quotas from the store and returns whether all were already current.
-async fn are_current(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Status> {
+async fn refresh_quotas(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Status> {
     let mut are_current = true;
     for mut quota in std::mem::take(quotas) {
-        let found = unless_gone(quota.finish_dry_run().await)?;
-        are_current &= matches!(found, Some(Some(_)));
-        quotas.extend(found.map(|_| quota));
+        let result = ignore_not_found(quota.finish_dry_run().await)?;
+        are_current &= matches!(result, Some(Some(_)));
+        quotas.extend(result.map(|_| quota));
     }
     Ok(are_current)
 }
@@ -222,19 +223,19 @@ async fn write(
         let mut after = quota.object().clone();
         add_usage(&mut after, &added);
         let written =
-            unless_gone(quota.commit(Ok(Mutation::Store(after, KeyClaims::default()))).await)?;
+            ignore_not_found(quota.commit(Ok(Mutation::Store(after, KeyClaims::default()))).await)?;
         if !matches!(written, Some(None)) {
             return Ok(());
         }
-        let mut now_used = quota.object().clone();
+        let mut current = quota.object().clone();
         for (charge, verdict) in charges.iter().zip(verdicts.iter_mut()) {
             let Ok(lists) = verdict else { continue };
-            match charge.admit(&now_used, now) {
+            match charge.admit(&current, now) {
                 Ok(added) => {
-                    add_usage(&mut now_used, &added);
+                    add_usage(&mut current, &added);
                     lists[index] = added;
                 }
-                Err(why) => *verdict = Err(why),
+                Err(rejection) => *verdict = Err(rejection),
             }
         }
     }
@@ -255,13 +256,13 @@ async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List
     if excess.0.is_empty() {
         return;
     }
-    let less = |mut quota: Value| {
+    let subtract = |mut quota: Value| {
         let mut used = List::parse(quota.at("/status/used"));
         used.take_away(excess);
         quota["status"]["used"] = used.to_value();
         Ok(Mutation::Store(quota, KeyClaims::default()))
     };
-    if let Err(status) = storage.update_with(resource, namespace, name, less).await {
+    if let Err(status) = storage.update_with(resource, namespace, name, subtract).await {
         tracing::debug!(
             name,
             %status,
@@ -326,12 +327,15 @@ mod tests {
             handle.server().storage.kv.range(request).await.unwrap().kvs[0].version
         };
         let before = writes().await;
-        let verdicts =
-            settle(&handle.server().storage, "default", &[true, false, false, false].map(charge))
-                .await;
+        let verdicts = evaluate_batch(
+            &handle.server().storage,
+            "default",
+            &[true, false, false, false].map(charge),
+        )
+        .await;
         let full = "exceeded quota: a, requested: count/configmaps=1, used: count/configmaps=3, \
                     limited: count/configmaps=3";
-        assert_eq!(verdicts, [Ok(()), Ok(()), Ok(()), Err(Refusal::Exceeds(full.to_owned()))]);
+        assert_eq!(verdicts, [Ok(()), Ok(()), Ok(()), Err(Rejection::Exceeded(full.to_owned()))]);
         assert_eq!(writes().await, before + 1);
         assert_eq!(used(&handle).await, "3");
     }
@@ -340,14 +344,14 @@ mod tests {
     async fn batch_completes_when_lock_holder_is_cancelled() {
         let handle = with_quotas("9").await;
         let storage = &handle.server().storage;
-        let line = ChargeQueue::default();
-        let turn = Arc::clone(&line.batch_lock).lock_owned().await;
+        let queue = ChargeQueue::default();
+        let batch_guard = Arc::clone(&queue.batch_lock).lock_owned().await;
         let [mut first, mut second] =
-            [(); 2].map(|()| Box::pin(line.submit(storage, "default", charge(false))));
+            [(); 2].map(|()| Box::pin(queue.submit(storage, "default", charge(false))));
         assert!(
             futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending()
         );
-        drop(turn);
+        drop(batch_guard);
         assert!(
             futures::poll!(&mut first).is_pending(),
             "the first request evaluates the batch of both charges"

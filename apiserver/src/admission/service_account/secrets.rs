@@ -4,7 +4,7 @@
 use kontiki_api::object::{Pointer, meta, text};
 use serde_json::Value;
 
-const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
+const ENFORCE_ANNOTATION: &str = "kubernetes.io/enforce-mountable-secrets";
 
 fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
     value.at(pointer).and_then(Value::as_array).into_iter().flatten()
@@ -12,101 +12,126 @@ fn items<'a>(value: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value>
 
 /// Secret references in the environment of the containers in `list`, as (location, Secret name)
 /// pairs.
-fn references(pod: &Value, list: &str, what: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+fn env_references(pod: &Value, list: &str, container_kind: &str) -> Vec<(String, String)> {
+    let mut references = Vec::new();
     for container in items(pod, &format!("/spec/{list}")) {
         let name = text(container, "/name");
         for variable in items(container, "/env") {
             let secret = text(variable, "/valueFrom/secretKeyRef/name");
-            found.push((
-                format!("{what} {name} with envVar {}", text(variable, "/name")),
+            references.push((
+                format!("{container_kind} {name} with envVar {}", text(variable, "/name")),
                 secret.to_owned(),
             ));
         }
         for source in items(container, "/envFrom") {
-            found.push((
-                format!("{what} {name} with envFrom"),
+            references.push((
+                format!("{container_kind} {name} with envFrom"),
                 text(source, "/secretRef/name").to_owned(),
             ));
         }
     }
-    found.retain(|(_, secret)| !secret.is_empty());
-    found
+    references.retain(|(_, secret)| !secret.is_empty());
+    references
 }
 
-const LISTS: [(&str, &str); 2] =
+const CONTAINER_FIELDS: [(&str, &str); 2] =
     [("initContainers", "init container"), ("containers", "container")];
-const EPHEMERAL: (&str, &str) = ("ephemeralContainers", "ephemeral container");
+const EPHEMERAL_CONTAINER_FIELD: (&str, &str) = ("ephemeralContainers", "ephemeral container");
 /// JSON pointers to Secret names within a volume source.
-const IN_SOURCES: [&str; 3] = ["/secretName", "/secretRef/name", "/nodePublishSecretRef/name"];
+const SECRET_NAME_POINTERS: [&str; 3] =
+    ["/secretName", "/secretRef/name", "/nodePublishSecretRef/name"];
 
 /// Whether a pod references any Secret, in its image pull secrets, containers or volumes.
-pub fn named(pod: &Value) -> bool {
-    let names = |value: &Value, pointer: &str| !text(value, pointer).is_empty();
-    let in_containers = LISTS
+pub fn references_secrets(pod: &Value) -> bool {
+    let has_name = |value: &Value, pointer: &str| !text(value, pointer).is_empty();
+    let in_containers = CONTAINER_FIELDS
         .iter()
-        .chain([&EPHEMERAL])
-        .any(|(list, what)| !references(pod, list, what).is_empty());
+        .chain([&EPHEMERAL_CONTAINER_FIELD])
+        .any(|(list, container_kind)| !env_references(pod, list, container_kind).is_empty());
     let mut sources = items(pod, "/spec/volumes")
         .filter_map(Value::as_object)
         .flatten()
         .map(|(_, source)| source);
     let in_volumes = sources.any(|source| {
-        let in_parts = || items(source, "/sources").any(|part| names(part, "/secret/name"));
-        IN_SOURCES.iter().any(|pointer| names(source, pointer)) || in_parts()
+        let in_projections =
+            || items(source, "/sources").any(|projection| has_name(projection, "/secret/name"));
+        SECRET_NAME_POINTERS.iter().any(|pointer| has_name(source, pointer)) || in_projections()
     });
     in_containers
         || in_volumes
-        || items(pod, "/spec/imagePullSecrets").any(|secret| names(secret, "/name"))
+        || items(pod, "/spec/imagePullSecrets").any(|secret| has_name(secret, "/name"))
+}
+
+/// A reference to a Secret that the pod's ServiceAccount does not list.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UnlistedSecret {
+    #[error(
+        "{location} secret.secretName=\"{secret}\" is not allowed because service account \
+         {service_account} does not reference that secret"
+    )]
+    Mounted { location: String, secret: String, service_account: String },
+    #[error(
+        "imagePullSecrets[{index}].name=\"{secret}\" is not allowed because service account \
+         {service_account} does not reference that imagePullSecret"
+    )]
+    ImagePull { index: usize, secret: String, service_account: String },
 }
 
 /// Rejects Secrets that the ServiceAccount does not list, if it enforces mountable secrets.
-pub fn check(pod: &Value, account: &Value, ephemeral: bool) -> Result<(), String> {
-    let limited = matches!(
-        meta::annotation(account, ENFORCE),
+pub fn check(
+    pod: &Value,
+    service_account: &Value,
+    is_ephemeral_update: bool,
+) -> Result<(), UnlistedSecret> {
+    let is_enforced = matches!(
+        meta::annotation(service_account, ENFORCE_ANNOTATION),
         Some("1" | "t" | "T" | "true" | "TRUE" | "True")
     );
-    if !limited {
+    if !is_enforced {
         return Ok(());
     }
-    let account_name = meta::name(account);
-    let mountable =
-        |secret: &str| items(account, "/secrets").any(|own| text(own, "/name") == secret);
-    let unlisted = |place: &str, field: &str, secret: &str| {
-        let why = format!(
-            "is not allowed because service account {account_name} does not reference that secret"
-        );
-        Err(format!("{place} {field}=\"{secret}\" {why}"))
+    let service_account_name = meta::name(service_account);
+    let mountable = |secret: &str| {
+        items(service_account, "/secrets").any(|listed| text(listed, "/name") == secret)
     };
-    let lists: &[(&str, &str)] = if ephemeral { &[EPHEMERAL] } else { &LISTS };
-    if !ephemeral {
+    let unlisted = |location: String, secret: &str| {
+        Err(UnlistedSecret::Mounted {
+            location,
+            secret: secret.to_owned(),
+            service_account: service_account_name.to_owned(),
+        })
+    };
+    let lists: &[(&str, &str)] =
+        if is_ephemeral_update { &[EPHEMERAL_CONTAINER_FIELD] } else { &CONTAINER_FIELDS };
+    if !is_ephemeral_update {
         for volume in items(pod, "/spec/volumes")
             .filter(|volume| volume.get("secret").is_some_and(Value::is_object))
         {
             let secret = text(volume, "/secret/secretName");
             if !mountable(secret) {
-                return unlisted("volume with", "secret.secretName", secret);
+                return unlisted("volume with".to_owned(), secret);
             }
         }
     }
-    for (list, what) in lists {
-        for (place, secret) in references(pod, list, what) {
+    for (list, container_kind) in lists {
+        for (location, secret) in env_references(pod, list, container_kind) {
             if !mountable(&secret) {
-                return unlisted(&format!("{place} referencing"), "secret.secretName", &secret);
+                return unlisted(format!("{location} referencing"), &secret);
             }
         }
     }
-    if ephemeral {
+    if is_ephemeral_update {
         return Ok(());
     }
     for (index, reference) in items(pod, "/spec/imagePullSecrets").enumerate() {
         let name = text(reference, "/name");
-        if !items(account, "/imagePullSecrets").any(|own| text(own, "/name") == name) {
-            let why = format!(
-                "is not allowed because service account {account_name} does not reference that \
-                 imagePullSecret"
-            );
-            return Err(format!("imagePullSecrets[{index}].name=\"{name}\" {why}"));
+        if !items(service_account, "/imagePullSecrets").any(|listed| text(listed, "/name") == name)
+        {
+            return Err(UnlistedSecret::ImagePull {
+                index,
+                secret: name.to_owned(),
+                service_account: service_account_name.to_owned(),
+            });
         }
     }
     Ok(())
@@ -114,12 +139,14 @@ pub fn check(pod: &Value, account: &Value, ephemeral: bool) -> Result<(), String
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
+
     use super::*;
     use serde_json::json;
 
     #[test]
     fn secret_references_in_volumes_are_detected() {
-        let volume = |volume: Value| named(&json!({"spec": {"volumes": [volume]}}));
+        let volume = |volume: Value| references_secrets(&json!({"spec": {"volumes": [volume]}}));
         assert!(volume(json!({"name": "v", "rbd": {"secretRef": {"name": "s"}}})));
         assert!(volume(json!({
             "name": "v",
@@ -130,9 +157,9 @@ mod tests {
 
     #[test]
     fn enforce_mountable_secrets_allows_only_listed_secrets() {
-        let account = |value: &str| {
+        let service_account = |value: &str| {
             json!({
-                "metadata": {"name": "a", "annotations": {(ENFORCE): value}},
+                "metadata": {"name": "a", "annotations": {(ENFORCE_ANNOTATION): value}},
                 "secrets": [{"name": "mine"}],
                 "imagePullSecrets": [{"name": "pull"}],
             })
@@ -151,9 +178,9 @@ mod tests {
             },
         });
         let pull = json!({"spec": {"imagePullSecrets": [{"name": "other"}]}});
-        assert_eq!(check(&volume("other"), &account("false"), false), Ok(()));
-        assert_eq!(check(&volume("mine"), &account("true"), false), Ok(()));
-        for (pod, why) in [
+        assert_eq!(check(&volume("other"), &service_account("false"), false), Ok(()));
+        assert_eq!(check(&volume("mine"), &service_account("true"), false), Ok(()));
+        for (pod, message) in [
             (
                 volume("other"),
                 "volume with secret.secretName=\"other\" is not allowed because service account a \
@@ -170,7 +197,10 @@ mod tests {
                  not reference that imagePullSecret",
             ),
         ] {
-            assert_eq!(check(&pod, &account("true"), false), Err(why.to_owned()));
+            assert_eq!(
+                check(&pod, &service_account("true"), false).unwrap_err().to_string(),
+                message
+            );
         }
     }
 }

@@ -13,16 +13,17 @@ use kontiki_api::{
     registry,
     resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey},
 };
+use kontiki_backoff::Exponential;
 use kontiki_vpa::{AUTOSCALERS, CHECKPOINTS};
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
-use super::{RETRY, ensure_until_done, exists, roles, send};
+use super::{RETRY_DELAY, ensure_until_done, roles, send};
 use crate::{admission::VERTICAL_AUTOSCALER, service::Handle};
 
 /// How long readiness waits for the installation, which an unavailable admission webhook can block.
-const READINESS_DEADLINE: Duration = Duration::from_secs(5);
-const RETRY_MAX: Duration = Duration::from_secs(30);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
+const CREATE_BACKOFF: Exponential = Exponential::new(RETRY_DELAY, Duration::from_secs(30));
 
 const CRDS: [(ResourceKey, &str); 2] = [
     (AUTOSCALERS, include_str!("autoscalers.yaml")),
@@ -37,7 +38,7 @@ role kontiki:vpa-editor part-of:admin part-of:edit
 ";
 
 /// Starts the installation, and recreates deleted CRDs until `cancel`. Returns when the CRDs are
-/// served, or after a deadline.
+/// served, or after a timeout.
 pub async fn start(handle: &Handle, cancel: &CancellationToken) {
     let settings = &handle.server().options.settings;
     let is_listed = |plugins: &[String]| plugins.iter().any(|name| name == VERTICAL_AUTOSCALER);
@@ -64,7 +65,7 @@ pub async fn start(handle: &Handle, cancel: &CancellationToken) {
         }
     };
     if matches!(
-        cancel.run_until_cancelled(tokio::time::timeout(READINESS_DEADLINE, served)).await,
+        cancel.run_until_cancelled(tokio::time::timeout(READINESS_TIMEOUT, served)).await,
         Some(Err(_))
     ) {
         tracing::warn!(
@@ -81,20 +82,23 @@ async fn maintain_crds(handle: Handle) {
     let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let storage = &handle.server().storage;
     let mut changes = storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
-    let mut backoff = RETRY;
+    let mut backoff = CREATE_BACKOFF.start();
     loop {
         let missing = CRDS
             .iter()
             .filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
         let creations: Vec<_> = missing.map(|(_, manifest)| create(&handle, manifest)).collect();
-        if let Some(message) = join_all(creations).await.into_iter().find_map(Result::err) {
-            if backoff == RETRY_MAX {
-                tracing::warn!(message, "cannot create a CRD of the Vertical Pod Autoscaler");
+        if let Some(error) = join_all(creations).await.into_iter().find_map(Result::err) {
+            let delay = backoff.next_delay();
+            if delay == CREATE_BACKOFF.max {
+                tracing::warn!(
+                    message = format!("{error:#}"),
+                    "cannot create a CRD of the Vertical Pod Autoscaler"
+                );
             }
-            tokio::time::sleep(backoff.mul_f64(rand::random_range(0.5..1.5))).await;
-            backoff = (backoff * 2).min(RETRY_MAX);
+            tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.5))).await;
         } else {
-            backoff = RETRY;
+            backoff.reset();
             changes.changed().await;
         }
     }
@@ -102,8 +106,8 @@ async fn maintain_crds(handle: Handle) {
 
 /// Creates a CRD and removes its spec from `managedFields`, so that a server-side apply of the
 /// upstream CRD does not conflict.
-async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
-    let crd = kontiki_yaml::decode(manifest.as_bytes())?.value;
+async fn create(handle: &Handle, manifest: &str) -> anyhow::Result<()> {
+    let crd = kontiki_yaml::decode(manifest.as_bytes()).map_err(anyhow::Error::msg)?.value;
     let name = crd["metadata"]["name"].as_str().unwrap_or_default();
     let path = CUSTOM_RESOURCE_DEFINITIONS.path("", name);
     let created = send(
@@ -113,8 +117,8 @@ async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
         Bytes::from(crd.to_string()),
     )
     .await?;
-    if created.0 != 201 {
-        return exists(created);
+    if created.status != 201 {
+        return created.ok_or_conflict();
     }
     // Keep one `managedFields` entry. Without any, the first apply would attribute every field to
     // the manager `before-first-apply`.
@@ -126,5 +130,5 @@ async fn create(handle: &Handle, manifest: &str) -> Result<(), String> {
         "fieldsV1": { "f:metadata": { "f:annotations": { ".": {} } } },
     });
     let patch = json!({ "metadata": { "managedFields": [owner] } });
-    exists(send(handle, Method::PATCH, &path, Bytes::from(patch.to_string())).await?)
+    send(handle, Method::PATCH, &path, Bytes::from(patch.to_string())).await?.ok_or_conflict()
 }
