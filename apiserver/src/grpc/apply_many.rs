@@ -30,13 +30,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The credentials of a stream. They are checked for each object, so that a stream cannot outlive a
 /// token or certificate.
-#[derive(Clone)]
-pub(super) struct Credentials(Arc<(Peer, HeaderMap)>);
+pub(super) struct Credentials {
+    peer: Peer,
+    headers: HeaderMap,
+}
 
 /// Attaches the credentials to an `ApplyMany` request, before they are removed from its headers.
-pub(crate) fn keep_credentials<B>(request: &mut Request<B>, peer: &Peer) {
+pub(crate) fn attach_credentials<B>(request: &mut Request<B>, peer: &Peer) {
     if request.uri().path() == PATH {
-        let credentials = Credentials(Arc::new((peer.clone(), request.headers().clone())));
+        let credentials =
+            Arc::new(Credentials { peer: peer.clone(), headers: request.headers().clone() });
         request.extensions_mut().insert(credentials);
     }
 }
@@ -54,7 +57,7 @@ struct Scope {
 }
 
 impl Scope {
-    fn of(apply: &Apply, server: &ApiServer) -> Self {
+    fn new(apply: &Apply, server: &ApiServer) -> Self {
         let target = &apply.target;
         let (plural, namespaced) = target
             .find(server)
@@ -84,7 +87,7 @@ impl Scope {
     }
 
     /// The object's namespace or, for a Namespace, its name.
-    fn extent(&self) -> Option<&str> {
+    fn effective_namespace(&self) -> Option<&str> {
         if self.group.is_empty() && self.plural == "namespaces" {
             Some(&self.name)
         } else {
@@ -94,7 +97,11 @@ impl Scope {
 
     /// Whether two objects must be applied in the order of the stream.
     fn conflicts(&self, other: &Self) -> bool {
-        if self.extent().zip(other.extent()).is_some_and(|(own, others)| own != others) {
+        if self
+            .effective_namespace()
+            .zip(other.effective_namespace())
+            .is_some_and(|(namespace, other_namespace)| namespace != other_namespace)
+        {
             return false;
         }
         // Compare names even if the resources differ, because one object can be served through
@@ -117,7 +124,7 @@ struct Pending {
 
 struct Pipeline {
     caller: Caller,
-    credentials: Option<Credentials>,
+    credentials: Option<Arc<Credentials>>,
     requests: Requests,
     /// The final status of the request stream; `None` while it is open.
     end: Option<Result<(), Status>>,
@@ -129,7 +136,7 @@ struct Pipeline {
 pub(super) fn start(
     caller: &Caller,
     requests: Requests,
-    credentials: Option<Credentials>,
+    credentials: Option<Arc<Credentials>>,
 ) -> Reply {
     let pipeline = Pipeline {
         caller: caller.duplicate(),
@@ -191,7 +198,7 @@ impl Pipeline {
     }
 
     fn spawn(&mut self, apply: Result<Apply, Status>) {
-        let scope = apply.as_ref().ok().map(|apply| Scope::of(apply, self.caller.server()));
+        let scope = apply.as_ref().ok().map(|apply| Scope::new(apply, self.caller.server()));
         let conflicts = |earlier: &&Pending| {
             earlier.scope.as_ref().zip(scope.as_ref()).is_some_and(|(a, b)| a.conflicts(b))
         };
@@ -199,7 +206,7 @@ impl Pipeline {
             self.pending.iter().filter(conflicts).map(|earlier| earlier.done.clone()).collect();
         let is_prerequisite = scope.as_ref().is_some_and(Scope::is_prerequisite);
         let bytes = apply.as_ref().map_or(0, |apply| apply.body.len());
-        let caller = self.caller.numbered(self.index + self.pending.len() as u64);
+        let caller = self.caller.for_operation(self.index + self.pending.len() as u64);
         let credentials = self.credentials.clone();
         let done = CancellationToken::new();
         let guard = done.clone().drop_guard();
@@ -218,12 +225,11 @@ impl Pipeline {
 async fn run(
     apply: Apply,
     mut caller: Caller,
-    credentials: Option<Credentials>,
+    credentials: Option<Arc<Credentials>>,
     is_prerequisite: bool,
 ) -> Result<pb::WriteResponse, Status> {
-    if let Some(Credentials(credentials)) = credentials {
-        let (peer, headers) = &*credentials;
-        caller.authenticate(peer, PATH, headers).await?;
+    if let Some(credentials) = credentials {
+        caller.authenticate(&credentials.peer, PATH, &credentials.headers).await?;
     }
     let response = apply.run(&caller).await?;
     if is_prerequisite && response.outcome() != Outcome::Unchanged {
@@ -254,7 +260,7 @@ mod tests {
     fn only_objects_that_affect_each_other_are_ordered() {
         let crd = "apiextensions.k8s.io/customresourcedefinitions//x";
         let other_crd = "apiextensions.k8s.io/customresourcedefinitions//y";
-        for (one, other, conflicts) in [
+        for (first, other, conflicts) in [
             ("/configmaps/a/x", "/configmaps/a/x", true),
             ("/configmaps/a/x", "/configmaps/a/y", false),
             ("/configmaps/a/x", "/configmaps/b/x", false),
@@ -274,8 +280,8 @@ mod tests {
             (crd, other_crd, false),
             ("example.com///x", "example.com/widgets/a/x", true),
         ] {
-            assert_eq!(scope(one).conflicts(&scope(other)), conflicts, "{one} {other}");
-            assert_eq!(scope(other).conflicts(&scope(one)), conflicts, "{other} {one}");
+            assert_eq!(scope(first).conflicts(&scope(other)), conflicts, "{first} {other}");
+            assert_eq!(scope(other).conflicts(&scope(first)), conflicts, "{other} {first}");
         }
     }
 }

@@ -29,7 +29,7 @@ const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 pub(super) struct Caller {
     handle: Handle,
     pub user: Arc<UserInfo>,
-    notes: EarlyAnnotations,
+    audit_annotations: EarlyAnnotations,
     /// The gRPC metadata that applies to each operation.
     headers: HeaderMap,
     peer: Option<IpAddr>,
@@ -52,7 +52,7 @@ impl Caller {
         Self {
             handle,
             user,
-            notes: head.extensions.remove().unwrap_or_default(),
+            audit_annotations: head.extensions.remove().unwrap_or_default(),
             headers,
             peer,
             warnings: Mutex::default(),
@@ -63,11 +63,11 @@ impl Caller {
     pub fn duplicate(&self) -> Self {
         let handle = self.handle.clone();
         let user = Arc::clone(&self.user);
-        let notes = self.notes.clone();
+        let audit_annotations = self.audit_annotations.clone();
         Self {
             handle,
             user,
-            notes,
+            audit_annotations,
             headers: self.headers.clone(),
             peer: self.peer,
             warnings: Mutex::default(),
@@ -76,7 +76,7 @@ impl Caller {
 
     /// Clones the caller for one of a call's several operations, appending `-INDEX` to the audit
     /// ID.
-    pub fn numbered(&self, index: u64) -> Self {
+    pub fn for_operation(&self, index: u64) -> Self {
         let mut caller = self.duplicate();
         if let Some(id) = caller.headers.remove(AUDIT_ID)
             && let Ok(id) =
@@ -108,7 +108,8 @@ impl Caller {
                     status,
                 );
             })?;
-        (self.user, self.notes) = (authenticated.user, authenticated.notes);
+        self.user = authenticated.user;
+        self.audit_annotations = authenticated.notes;
         Ok(())
     }
 
@@ -125,7 +126,7 @@ impl Caller {
         let mut call =
             Box::new(request.into_call(Arc::clone(&self.user), self.headers.clone(), self.peer)?);
         let (mut response, _) =
-            Box::pin(self.server().execute(&mut call, self.notes.clone())).await;
+            Box::pin(self.server().execute(&mut call, self.audit_annotations.clone())).await;
         // Only a kubelet or an aggregated API server returns warnings as headers, and errors as a
         // body.
         self.warnings
@@ -165,22 +166,22 @@ pub(super) async fn collect(mut body: Body) -> Result<Bytes, Status> {
     let too_large = || {
         Status::failure(413, "RequestEntityTooLarge", "the response is too large: use pagination")
     };
-    let announced =
+    let size_hint =
         usize::try_from(http_body::Body::size_hint(&body).lower()).unwrap_or(usize::MAX);
-    if announced > RESPONSE_BYTES_MAX {
+    if size_hint > RESPONSE_BYTES_MAX {
         return Err(too_large());
     }
     let first = next_chunk(&mut body).await?.unwrap_or_default();
-    let mut whole = Vec::new();
+    let mut buffer = Vec::new();
     while let Some(chunk) = next_chunk(&mut body).await? {
-        if whole.is_empty() {
-            whole.reserve(announced);
-            whole.extend_from_slice(&first);
+        if buffer.is_empty() {
+            buffer.reserve(size_hint);
+            buffer.extend_from_slice(&first);
         }
-        if whole.len() + chunk.len() > RESPONSE_BYTES_MAX {
+        if buffer.len() + chunk.len() > RESPONSE_BYTES_MAX {
             return Err(too_large());
         }
-        whole.extend_from_slice(&chunk);
+        buffer.extend_from_slice(&chunk);
     }
-    Ok(if whole.is_empty() { first } else { whole.into() })
+    Ok(if buffer.is_empty() { first } else { buffer.into() })
 }

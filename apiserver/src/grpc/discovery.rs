@@ -13,7 +13,7 @@ const ACCEPT: HeaderValue = HeaderValue::from_static(
 
 /// `APIGroupDiscoveryList`. Parts of it come from aggregated API servers, so any list may be null.
 #[derive(Deserialize)]
-struct Groups {
+struct GroupList {
     items: Option<Vec<Group>>,
 }
 
@@ -59,14 +59,14 @@ struct Subresource {
 }
 
 pub(super) async fn discover(caller: &Caller) -> Result<pb::Discovery, Status> {
-    let version = caller.numbered(0).fetch(Operation::path("/version")).await?;
+    let version = caller.for_operation(0).fetch(Operation::path("/version")).await?;
     let mut resources = Vec::new();
     for (index, path) in [(1, "/api"), (2, "/apis")] {
         let document = caller
-            .numbered(index)
+            .for_operation(index)
             .fetch(Operation::path(path).header(header::ACCEPT, ACCEPT))
             .await?;
-        let groups: Groups = serde_json::from_slice(&document).map_err(status::malformed)?;
+        let groups: GroupList = serde_json::from_slice(&document).map_err(status::malformed)?;
         for Group { metadata, versions } in groups.items.unwrap_or_default() {
             for Version { version, resources: served } in versions.unwrap_or_default() {
                 resources.extend(
@@ -97,7 +97,7 @@ impl Resource {
                 .subresources
                 .into_iter()
                 .flatten()
-                .map(|part| part.subresource)
+                .map(|entry| entry.subresource)
                 .collect(),
         }
     }

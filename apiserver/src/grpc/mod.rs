@@ -41,10 +41,10 @@ use self::{
     apply_many::Credentials,
     caller::Caller,
     reply::Reply,
-    requests::{Buffers, Requests},
+    requests::{BufferUsage, Requests},
 };
 pub(crate) use self::{
-    apply_many::keep_credentials,
+    apply_many::attach_credentials,
     status::{response as error_response, trailers as error_trailers},
     watch::EventWriter,
 };
@@ -64,7 +64,7 @@ const PACKAGE: &str = "/kontiki.api.v1.";
 #[derive(Clone)]
 pub struct Grpc {
     handle: Handle,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferUsage>,
     /// Health and reflection.
     standard: Routes,
 }
@@ -72,8 +72,9 @@ pub struct Grpc {
 /// Whether a request is a gRPC call to this server. A gRPC request on a REST path is instead
 /// proxied to a pod, a Service or an aggregated API server.
 pub fn is_grpc<B>(request: &Request<B>) -> bool {
-    let media = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    media.is_some_and(|media| media.starts_with("application/grpc"))
+    let media_type =
+        request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    media_type.is_some_and(|media_type| media_type.starts_with("application/grpc"))
         && !["/api/", "/apis/"].iter().any(|root| request.uri().path().starts_with(root))
 }
 
@@ -123,14 +124,14 @@ impl Grpc {
         let caller = Caller::new(self.handle.clone(), user, &mut head);
         let method = head.uri.path().strip_prefix(PACKAGE).unwrap_or_default();
         let call = dispatch(method, &caller, requests, head.extensions.remove());
-        let replied = match deadline {
+        let result = match deadline {
             Some(deadline) => tokio::time::timeout_at(deadline, call)
                 .await
                 .unwrap_or_else(|_| Err(status::deadline_exceeded())),
             None => call.await,
         };
         let warnings = caller.take_warnings();
-        match replied {
+        match result {
             Ok(reply) => reply.into_response(deadline, &warnings),
             Err(status) => status::response_with_warnings(&status, &warnings),
         }
@@ -143,30 +144,40 @@ async fn dispatch(
     method: &str,
     caller: &Caller,
     requests: Requests,
-    credentials: Option<Credentials>,
+    credentials: Option<Arc<Credentials>>,
 ) -> Result<Reply, Status> {
     match method {
-        "Resources/Get" => read::get(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/List" => read::list(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/Watch" => Box::pin(watch::objects(caller, requests.only().await?)).await,
-        "Resources/Create" => write::create(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/Update" => write::update(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/Patch" => write::patch(caller, requests.only().await?).await.map(Reply::unary),
+        "Resources/Get" => read::get(caller, requests.single().await?).await.map(Reply::unary),
+        "Resources/List" => read::list(caller, requests.single().await?).await.map(Reply::unary),
+        "Resources/Watch" => Box::pin(watch::watch_objects(caller, requests.single().await?)).await,
+        "Resources/Create" => {
+            write::create(caller, requests.single().await?).await.map(Reply::unary)
+        }
+        "Resources/Update" => {
+            write::update(caller, requests.single().await?).await.map(Reply::unary)
+        }
+        "Resources/Patch" => write::patch(caller, requests.single().await?).await.map(Reply::unary),
         "Resources/Apply" => {
-            write::Apply::new(requests.only().await?)?.run(caller).await.map(Reply::unary)
+            write::Apply::new(requests.single().await?)?.run(caller).await.map(Reply::unary)
         }
         "Resources/ApplyMany" => Ok(apply_many::start(caller, requests, credentials)),
-        "Resources/Delete" => write::delete(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/DeleteCollection" => {
-            write::delete_collection(caller, requests.only().await?).await.map(Reply::unary)
+        "Resources/Delete" => {
+            write::delete(caller, requests.single().await?).await.map(Reply::unary)
         }
-        "Resources/GetTable" => table::get(caller, requests.only().await?).await.map(Reply::unary),
-        "Resources/WatchTable" => Box::pin(watch::rows(caller, requests.only().await?)).await,
+        "Resources/DeleteCollection" => {
+            write::delete_collection(caller, requests.single().await?).await.map(Reply::unary)
+        }
+        "Resources/GetTable" => {
+            table::get(caller, requests.single().await?).await.map(Reply::unary)
+        }
+        "Resources/WatchTable" => {
+            Box::pin(watch::watch_table(caller, requests.single().await?)).await
+        }
         "Resources/Discover" => {
-            requests.only::<pb::DiscoverRequest>().await?;
+            requests.single::<pb::DiscoverRequest>().await?;
             Box::pin(discovery::discover(caller)).await.map(Reply::unary)
         }
-        "Pods/Logs" => Box::pin(pods::logs(caller, requests.only().await?)).await,
+        "Pods/Logs" => Box::pin(pods::logs(caller, requests.single().await?)).await,
         "Pods/Exec" => Box::pin(pods::session(caller, requests, "exec")).await,
         "Pods/Attach" => Box::pin(pods::session(caller, requests, "attach")).await,
         "Pods/PortForward" => Box::pin(port_forward::start(caller, requests)).await,

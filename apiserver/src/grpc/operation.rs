@@ -81,7 +81,7 @@ impl Operation {
     }
 
     /// Adds a query parameter, even an empty one.
-    pub fn argument(mut self, name: &'static str, value: &str) -> Self {
+    pub fn append_parameter(mut self, name: &'static str, value: &str) -> Self {
         let separator = if self.info.raw_query.is_empty() { "" } else { "&" };
         self.info.raw_query.extend(
             [separator, name, "="]
@@ -94,18 +94,18 @@ impl Operation {
 
     /// Adds a query parameter unless it is empty.
     pub fn parameter(self, name: &'static str, value: &str) -> Self {
-        if value.is_empty() { self } else { self.argument(name, value) }
+        if value.is_empty() { self } else { self.append_parameter(name, value) }
     }
 
     /// Adds a query parameter if it is true.
     pub fn flag(self, name: &'static str, value: bool) -> Self {
-        if value { self.argument(name, "true") } else { self }
+        if value { self.append_parameter(name, "true") } else { self }
     }
 
     /// Adds a query parameter if it is set.
-    pub fn number(self, name: &'static str, value: Option<i64>) -> Self {
+    pub fn integer_parameter(self, name: &'static str, value: Option<i64>) -> Self {
         match value {
-            Some(value) => self.argument(name, itoa::Buffer::new().format(value)),
+            Some(value) => self.append_parameter(name, itoa::Buffer::new().format(value)),
             None => self,
         }
     }
@@ -226,12 +226,12 @@ mod tests {
 
     #[test]
     fn forwarded_url_parses_to_the_authorized_attributes() {
-        const WORDS: [&str; 7] =
+        const SEGMENTS: [&str; 7] =
             ["", "pods", "watch", "namespaces", "status", "finalize", "a?b&c é+"];
         let mut accepted = 0;
-        for number in 0..WORDS.len().pow(5) {
-            let [group, namespace, plural, name, subresource] =
-                [0, 1, 2, 3, 4].map(|digit| WORDS[number / WORDS.len().pow(digit) % WORDS.len()]);
+        for index in 0..SEGMENTS.len().pow(5) {
+            let [group, namespace, plural, name, subresource] = [0, 1, 2, 3, 4]
+                .map(|digit| SEGMENTS[index / SEGMENTS.len().pow(digit) % SEGMENTS.len()]);
             let target =
                 pb::Resource { group: group.into(), ..resource(namespace, plural, subresource) };
             let operation = match name {
@@ -239,8 +239,8 @@ mod tests {
                 name => Operation::object(Method::DELETE, Some(&target), name),
             };
             let Ok(operation) = operation else { continue };
-            let built =
-                info(operation.flag("watch", group.is_empty()).argument("x", name)).unwrap();
+            let built = info(operation.flag("watch", group.is_empty()).append_parameter("x", name))
+                .unwrap();
             let url = format!("{}?{}", built.path, built.raw_query).parse().unwrap();
             assert_eq!(built, RequestInfo::parse(&built.method, &url));
             accepted += 1;
@@ -276,11 +276,12 @@ mod tests {
     #[test]
     fn message_fields_cannot_inject_query_parameters() {
         let pods = resource("a", "pods", "");
-        let odd = "?watch=true&b=# +é";
-        let info =
-            info(Operation::object(Method::GET, Some(&pods), odd).unwrap().parameter("x", odd))
-                .unwrap();
-        assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", odd));
-        assert_eq!(info.query_pairs, [("x".to_owned(), odd.to_owned())]);
+        let special = "?watch=true&b=# +é";
+        let info = info(
+            Operation::object(Method::GET, Some(&pods), special).unwrap().parameter("x", special),
+        )
+        .unwrap();
+        assert_eq!((info.verb.as_str(), info.name.as_str()), ("get", special));
+        assert_eq!(info.query_pairs, [("x".to_owned(), special.to_owned())]);
     }
 }

@@ -72,10 +72,10 @@ pub(super) async fn logs(caller: &Caller, request: pb::LogsRequest) -> Result<Re
         .flag("follow", request.follow)
         .flag("previous", request.previous)
         .flag("timestamps", request.timestamps)
-        .number("tailLines", request.tail_lines)
-        .number("sinceSeconds", request.since_seconds)
+        .integer_parameter("tailLines", request.tail_lines)
+        .integer_parameter("sinceSeconds", request.since_seconds)
         .parameter("sinceTime", &request.since_time)
-        .number("limitBytes", request.limit_bytes);
+        .integer_parameter("limitBytes", request.limit_bytes);
     let body = caller.send(operation).await?.into_body();
     let chunks = futures::stream::try_unfold(body, |mut body| async move {
         let chunk = caller::next_chunk(&mut body).await?;
@@ -110,14 +110,14 @@ pub(super) fn disconnected(cause: impl std::fmt::Display) -> Status {
 /// it makes progress even if the client is not reading. An error from `input` ends the call.
 pub(super) fn relay(
     caller: &Caller,
-    audited: Body,
+    audit_guard: Body,
     input: impl Future<Output = Result<(), Status>> + Send + 'static,
     output: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
 ) -> Reply {
-    let state = (output.boxed(), Some(AbortOnDropHandle::new(tokio::spawn(input))), audited);
+    let state = (output.boxed(), Some(AbortOnDropHandle::new(tokio::spawn(input))), audit_guard);
     let messages = futures::stream::try_unfold(
         state,
-        |(mut output, mut input, audited)| async move {
+        |(mut output, mut input, audit_guard)| async move {
             let message = loop {
                 let Some(task) = &mut input else { break output.next().await };
                 tokio::select! {
@@ -127,7 +127,9 @@ pub(super) fn relay(
                 }
                 input = None;
             };
-            Ok::<_, Status>(message.transpose()?.map(|message| (message, (output, input, audited))))
+            Ok::<_, Status>(
+                message.transpose()?.map(|message| (message, (output, input, audit_guard))),
+            )
         },
     );
     Reply::until_shutdown(caller.server(), messages)
@@ -148,8 +150,10 @@ pub(super) async fn session(
     let resource = subresource(start.namespace, kind)?;
     let key = HeaderValue::try_from(STANDARD.encode(rand::random::<[u8; 16]>()));
     let operation = Operation::stream(Method::POST, &resource, &start.pod)?;
-    let operation =
-        start.command.iter().fold(operation, |operation, word| operation.argument("command", word));
+    let operation = start
+        .command
+        .iter()
+        .fold(operation, |operation, argument| operation.append_parameter("command", argument));
     let operation = operation
         .parameter("container", &start.container)
         .flag("stdin", start.stdin)
@@ -163,7 +167,7 @@ pub(super) async fn session(
             key.map_err(|error| Status::internal_error(error.to_string()))?,
         )
         .header(header::SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static("v5.channel.k8s.io"));
-    let (connection, audited) = connect(caller, operation).await?;
+    let (connection, audit_guard) = connect(caller, operation).await?;
     let limit = Some(KUBELET_MESSAGE_BYTES_MAX);
     let config = WebSocketConfig::default()
         .max_frame_size(limit)
@@ -177,13 +181,13 @@ pub(super) async fn session(
         let source = (!matches!(message, Output::ExitCode(_))).then_some(source);
         Ok::<_, Status>(Some((reply::frame(&pb::ExecResponse { message: Some(message) }), source)))
     });
-    Ok(relay(caller, audited, send_input(requests, sink, start.stdin), output))
+    Ok(relay(caller, audit_guard, send_input(requests, sink, start.stdin), output))
 }
 
 async fn send_input(
     mut requests: Requests,
     mut sink: SplitSink<Socket, Message>,
-    mut is_open: bool,
+    mut is_stdin_open: bool,
 ) -> Result<(), Status> {
     loop {
         let request = requests.next::<pb::ExecRequest>().await?;
@@ -191,12 +195,12 @@ async fn send_input(
         let (channel, data) = match request
             .map_or(Some(Input::CloseStdin(true)), |request| request.message)
         {
-            Some(Input::Stdin(data)) if is_open || data.is_empty() => (STDIN, data),
+            Some(Input::Stdin(data)) if is_stdin_open || data.is_empty() => (STDIN, data),
             Some(Input::Stdin(_)) => {
                 return Err(Status::bad_request("stdin was not requested in start, or is closed"));
             }
-            Some(Input::CloseStdin(true)) if is_open => {
-                is_open = false;
+            Some(Input::CloseStdin(true)) if is_stdin_open => {
+                is_stdin_open = false;
                 (CLOSE, Bytes::from_static(&[STDIN]))
             }
             Some(Input::CloseStdin(_)) => (CLOSE, Bytes::new()),

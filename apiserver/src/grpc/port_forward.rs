@@ -40,13 +40,13 @@ pub(super) async fn start(caller: &Caller, mut requests: Requests) -> Result<Rep
     }
     let resource = pods::subresource(start.namespace, "portforward")?;
     let operation = Operation::stream(Method::POST, &resource, &start.pod)?
-        .number("ports", Some(start.port.into()))
+        .integer_parameter("ports", Some(start.port.into()))
         .header(header::UPGRADE, HeaderValue::from_static("SPDY/3.1"))
         .header(
             HeaderName::from_static("x-stream-protocol-version"),
             HeaderValue::from_static("portforward.k8s.io"),
         );
-    let (connection, audited) = pods::connect(caller, operation).await?;
+    let (connection, audit_guard) = pods::connect(caller, operation).await?;
     let (reader, mut writer) = tokio::io::split(connection);
     send(&mut writer, &open_streams(start.port)).await.map_err(disconnected)?;
     let receiver = Receiver { reader, open: vec![ERROR_STREAM, DATA_STREAM] };
@@ -56,7 +56,7 @@ pub(super) async fn start(caller: &Caller, mut requests: Requests) -> Result<Rep
             data.map(|data| (reply::frame(&pb::PortForwardResponse { data }), receiver)),
         )
     });
-    Ok(pods::relay(caller, audited, send_input(requests, writer), output))
+    Ok(pods::relay(caller, audit_guard, send_input(requests, writer), output))
 }
 
 /// Forwards the client's data to the kubelet. Stops silently on a write error: the output side
@@ -137,11 +137,11 @@ impl<R: AsyncRead + Unpin> Receiver<R> {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         while !self.open.is_empty() {
             let (first_word, flags, payload) = self.frame().await.map_err(disconnected)?;
-            let ended = match first_word {
+            let closed_stream = match first_word {
                 RST_STREAM => payload.first_chunk().copied().map(u32::from_be_bytes),
                 stream => Some(stream).filter(|_| flags & FIN != 0),
             };
-            self.open.retain(|stream| Some(*stream) != ended);
+            self.open.retain(|stream| Some(*stream) != closed_stream);
             match first_word {
                 _ if payload.is_empty() => {}
                 DATA_STREAM => return Ok(Some(payload.into())),

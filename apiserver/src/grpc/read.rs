@@ -36,7 +36,7 @@ pub(super) fn list_request(request: &pb::ListRequest) -> Result<Operation, Statu
     Ok(Operation::collection(Method::GET, request.resource.as_ref())?
         .parameter("labelSelector", &request.label_selector)
         .parameter("fieldSelector", &request.field_selector)
-        .number("limit", Some(request.limit).filter(|limit| *limit > 0))
+        .integer_parameter("limit", Some(request.limit).filter(|limit| *limit > 0))
         .parameter("continue", &request.r#continue)
         .parameter("resourceVersion", &request.resource_version)
         .parameter("resourceVersionMatch", &request.resource_version_match))

@@ -121,11 +121,11 @@ impl http_body::Body for ReplyBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let is_late =
+        let is_expired =
             self.deadline.as_mut().is_some_and(|deadline| deadline.poll_unpin(context).is_ready());
         let next = match &mut self.reply {
             None => return Poll::Ready(None),
-            Some(_) if is_late => Some(Err(status::deadline_exceeded())),
+            Some(_) if is_expired => Some(Err(status::deadline_exceeded())),
             Some(Reply::Unary(message)) => {
                 (!message.is_empty()).then(|| Ok(std::mem::take(message)))
             }

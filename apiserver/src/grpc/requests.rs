@@ -29,17 +29,17 @@ const ANONYMOUS_BYTES_MAX: usize = 16 << 20;
 
 /// Bytes of the large messages that are being received or processed, by user name.
 #[derive(Default)]
-pub(super) struct Buffers(Mutex<HashMap<String, usize>>);
+pub(super) struct BufferUsage(Mutex<HashMap<String, usize>>);
 
 /// A message's share of its user's limit, released on drop.
 struct Reservation {
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferUsage>,
     user: Arc<UserInfo>,
     bytes: usize,
 }
 
 impl Reservation {
-    fn new(buffers: &Arc<Buffers>, user: &Arc<UserInfo>, bytes: usize) -> Result<Self, Status> {
+    fn new(buffers: &Arc<BufferUsage>, user: &Arc<UserInfo>, bytes: usize) -> Result<Self, Status> {
         let limit = if user.name == USER_ANONYMOUS { ANONYMOUS_BYTES_MAX } else { USER_BYTES_MAX };
         let mut users = buffers.0.lock();
         let used = users.entry(user.name.clone()).or_default();
@@ -65,12 +65,12 @@ impl Drop for Reservation {
 }
 
 /// A large message. Its reservation lasts as long as any slice of it.
-struct Reserved {
+struct ReservedMessage {
     bytes: Bytes,
     _reservation: Reservation,
 }
 
-impl AsRef<[u8]> for Reserved {
+impl AsRef<[u8]> for ReservedMessage {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -94,20 +94,20 @@ pub(super) struct Requests {
     /// The beginning of a header or message that spans frames.
     partial: Vec<u8>,
     state: State,
-    buffers: Arc<Buffers>,
+    buffers: Arc<BufferUsage>,
     user: Arc<UserInfo>,
 }
 
 impl Requests {
-    pub fn new(body: Body, buffers: Arc<Buffers>, user: Arc<UserInfo>) -> Self {
+    pub fn new(body: Body, buffers: Arc<BufferUsage>, user: Arc<UserInfo>) -> Self {
         Self { body, chunk: Bytes::new(), partial: Vec::new(), state: State::Header, buffers, user }
     }
 
     /// Reads the request of a method without client streaming. Fails unless there is exactly one
     /// message.
-    pub async fn only<M: Message + Default>(mut self) -> Result<M, Status> {
+    pub async fn single<M: Message + Default>(mut self) -> Result<M, Status> {
         let read = async {
-            let message = self.next_bytes().await?.ok_or_else(missing)?;
+            let message = self.next_bytes().await?.ok_or_else(missing_message_error)?;
             match self.next_bytes().await? {
                 None => Ok(message),
                 Some(_) => {
@@ -115,7 +115,8 @@ impl Requests {
                 }
             }
         };
-        let read = tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| late())?;
+        let read =
+            tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(|_| read_timeout_error())?;
         if matches!(self.state, State::Skip(_)) {
             body::drain(self.body).await;
         }
@@ -126,8 +127,8 @@ impl Requests {
     pub async fn first<M: Message + Default>(&mut self) -> Result<M, Status> {
         tokio::time::timeout(BODY_TIMEOUT, self.next())
             .await
-            .map_err(|_| late())??
-            .ok_or_else(missing)
+            .map_err(|_| read_timeout_error())??
+            .ok_or_else(missing_message_error)
     }
 
     /// Reads the next message; `None` once the client has closed the stream. Cancel safe.
@@ -178,7 +179,7 @@ impl Requests {
                     let Some(bytes) = self.take(length) else { return Ok(None) };
                     return Ok(Some(match std::mem::replace(&mut self.state, State::Header) {
                         State::Message(_, Some(_reservation)) => {
-                            Bytes::from_owner(Reserved { bytes, _reservation })
+                            Bytes::from_owner(ReservedMessage { bytes, _reservation })
                         }
                         _ => bytes,
                     }));
@@ -234,11 +235,11 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
         .map_err(|error| Status::bad_request(format!("malformed request message: {error}")))
 }
 
-fn missing() -> Status {
+fn missing_message_error() -> Status {
     Status::bad_request("the request has no message")
 }
 
-fn late() -> Status {
+fn read_timeout_error() -> Status {
     Status::timeout("timed out reading the request message", 0)
 }
 
@@ -291,10 +292,10 @@ mod tests {
 
     #[tokio::test]
     async fn large_messages_count_against_user_memory_limit_until_dropped() {
-        let buffers = Arc::<Buffers>::default();
+        let buffers = Arc::<BufferUsage>::default();
         let read = async |user: UserInfo| {
             Requests::new(response::full(message(3 << 20)), Arc::clone(&buffers), user.into())
-                .only::<Data>()
+                .single::<Data>()
                 .await
         };
         let mut held = Vec::new();

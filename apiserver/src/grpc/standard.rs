@@ -16,7 +16,7 @@ use crate::{handlers::health, limits::BODY_TIMEOUT, response::Body, service::Han
 
 /// Maximum request size, kept small because these services require no authorization.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
-const HEALTH_PERIOD: Duration = Duration::from_millis(200);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Builds the services and starts the task that updates the health status.
 pub(super) fn routes(handle: Handle) -> Routes {
@@ -33,10 +33,10 @@ pub(super) fn routes(handle: Handle) -> Routes {
 
 /// Serves a call. Its request stream is cut off after [`BODY_TIMEOUT`].
 pub(super) fn call(routes: Routes, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
-    let in_time = |body: Body| {
+    let with_timeout = |body: Body| {
         StreamBody::new(BodyStream::new(body).take_until(tokio::time::sleep(BODY_TIMEOUT)))
     };
-    let response = routes.oneshot(request.map(in_time).map(tonic::body::Body::new));
+    let response = routes.oneshot(request.map(with_timeout).map(tonic::body::Body::new));
     response.map(|response| response.unwrap_or_else(|never| match never {}).map(boxed)).boxed()
 }
 
@@ -63,16 +63,16 @@ fn with_reflection(routes: Routes) -> Result<Routes, Box<dyn std::error::Error>>
 /// The services are healthy while `/readyz` returns 200.
 async fn report_health(handle: Handle, reporter: HealthReporter) {
     let server = handle.server();
-    let mut last = None;
+    let mut was_ready = None;
     while !server.shutdown.is_cancelled() {
         let ready = health::readiness(server).iter().all(|check| check.error.is_none());
-        if last != Some(ready) {
+        if was_ready != Some(ready) {
             let status = if ready { ServingStatus::Serving } else { ServingStatus::NotServing };
             for service in ["", "kontiki.api.v1.Resources", "kontiki.api.v1.Pods"] {
                 reporter.set_service_status(service, status).await;
             }
-            last = Some(ready);
+            was_ready = Some(ready);
         }
-        server.shutdown.run_until_cancelled(tokio::time::sleep(HEALTH_PERIOD)).await;
+        server.shutdown.run_until_cancelled(tokio::time::sleep(HEALTH_POLL_INTERVAL)).await;
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Type URL of the detail that holds the Kubernetes Status.
-const DETAIL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStatus";
+const DETAIL_TYPE_URL: &str = "type.googleapis.com/kontiki.api.v1.KubernetesStatus";
 /// Size limit of an error's metadata. gRPC libraries reject more than 8 KiB in total, which would
 /// hide the error.
 const ERROR_BYTES_MAX: usize = 6 << 10;
@@ -92,7 +92,7 @@ fn code(status: &Status) -> Code {
 pub(super) fn details(status: &Status) -> pb::ErrorDetails {
     let json = serde_json::to_vec(status).unwrap_or_default().into();
     let detail = pb::Detail {
-        type_url: DETAIL.to_owned(),
+        type_url: DETAIL_TYPE_URL.to_owned(),
         value: pb::KubernetesStatus { json }.encode_to_vec().into(),
     };
     pb::ErrorDetails {
@@ -123,12 +123,12 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
             return trailers;
         }
         match &mut status.details {
-            _ if summary.is_none() => summary = Some(shortened(&status.message, SUMMARY_BYTES)),
+            _ if summary.is_none() => summary = Some(truncate_text(&status.message, SUMMARY_BYTES)),
             Some(details) if !details.causes.is_empty() => {
                 details.causes.truncate(details.causes.len() * 3 / 4)
             }
             _ if status.message.len() > 2 * SUMMARY_BYTES => {
-                status.message = shortened(&status.message, status.message.len() / 2);
+                status.message = truncate_text(&status.message, status.message.len() / 2);
             }
             Some(_) => status.details = None,
             None => return trailers,
@@ -136,7 +136,7 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
     }
 }
 
-fn shortened(text: &str, bytes: usize) -> String {
+fn truncate_text(text: &str, bytes: usize) -> String {
     if text.len() <= bytes {
         text.to_owned()
     } else {
@@ -189,7 +189,7 @@ mod tests {
 
     use super::*;
 
-    fn received(status: &Status) -> (tonic::Status, Status) {
+    fn round_trip(status: &Status) -> (tonic::Status, Status) {
         let trailers = trailers(status);
         assert!(trailers.values().map(http::HeaderValue::len).sum::<usize>() <= ERROR_BYTES_MAX);
         let error = tonic::Status::from_header_map(&trailers).unwrap();
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn grpc_error_details_contain_the_kubernetes_status() {
         let status = Status::already_exists("", "pods", "x");
-        let (error, inner) = received(&status);
+        let (error, inner) = round_trip(&status);
         assert_eq!(
             (error.code(), error.message(), &inner),
             (Code::AlreadyExists, status.message.as_str(), &status)
@@ -220,15 +220,15 @@ mod tests {
                 .collect();
             Status::invalid("", "Service", "x", &errors)
         };
-        assert_eq!(received(&invalid(40)).1.message, invalid(40).message);
-        let (error, inner) = received(&invalid(5000));
+        assert_eq!(round_trip(&invalid(40)).1.message, invalid(40).message);
+        let (error, inner) = round_trip(&invalid(5000));
         assert!(
             error.message().starts_with("Service \"x\" is invalid")
                 && inner.message.ends_with("...")
         );
         assert_eq!((error.code(), inner.reason.as_str()), (Code::InvalidArgument, "Invalid"));
         assert_eq!(
-            received(&Status::not_found("", "pods", &"x".repeat(20_000))).0.code(),
+            round_trip(&Status::not_found("", "pods", &"x".repeat(20_000))).0.code(),
             Code::NotFound
         );
     }

@@ -87,7 +87,10 @@ pub(super) fn convert(json: &Bytes, encoding: Encoding) -> Result<pb::Table, Sta
             .object
             .map(|object| object::from_json(json.slice_ref(object.get().as_bytes()), encoding))
             .transpose()?;
-        Ok(pb::TableRow { cells: row.cells.into_iter().flatten().map(cell).collect(), object })
+        Ok(pb::TableRow {
+            cells: row.cells.into_iter().flatten().map(format_cell).collect(),
+            object,
+        })
     };
     let metadata = table.metadata.unwrap_or_default();
     Ok(pb::Table {
@@ -99,21 +102,23 @@ pub(super) fn convert(json: &Bytes, encoding: Encoding) -> Result<pb::Table, Sta
 }
 
 /// Formats a cell as kubectl does, with Go's `%v`.
-fn cell(value: Value) -> String {
+fn format_cell(value: Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text,
         Value::Array(items) => {
-            format!("[{}]", items.into_iter().map(cell).collect::<Vec<_>>().join(" "))
+            format!("[{}]", items.into_iter().map(format_cell).collect::<Vec<_>>().join(" "))
         }
         Value::Object(members) => {
             let members: Vec<_> = members
                 .into_iter()
-                .map(|(name, value)| format!("{name}:{}", cell(value)))
+                .map(|(name, value)| format!("{name}:{}", format_cell(value)))
                 .collect();
             format!("map[{}]", members.join(" "))
         }
-        Value::Number(number) if number.is_f64() => float(number.as_f64().unwrap_or_default()),
+        Value::Number(number) if number.is_f64() => {
+            format_float(number.as_f64().unwrap_or_default())
+        }
         other => other.to_string(),
     }
 }
@@ -121,7 +126,7 @@ fn cell(value: Value) -> String {
 /// Formats a float as kubectl does: with an exponent if its magnitude is below 1e-4 or at least
 /// 1e6. Whole numbers that fit in an `i64` have no exponent, because kubectl decodes them as
 /// integers.
-fn float(number: f64) -> String {
+fn format_float(number: f64) -> String {
     let is_integer = number.fract() == 0.0 && number.abs() < i64::MAX as f64;
     let scientific = format!("{number:e}");
     match scientific
@@ -153,9 +158,9 @@ mod tests {
             json!(["a", 1]),
             json!({"k": "v"}),
         ];
-        assert_eq!(cells.map(cell), ["", "a", "3", "2", "0.5", "true", "[a 1]", "map[k:v]"]);
+        assert_eq!(cells.map(format_cell), ["", "a", "3", "2", "0.5", "true", "[a 1]", "map[k:v]"]);
         assert_eq!(
-            [0.0001, 0.00001, 1_234_567.5, 2e6, 1e21].map(float),
+            [0.0001, 0.00001, 1_234_567.5, 2e6, 1e21].map(format_float),
             ["0.0001", "1e-05", "1.2345675e+06", "2000000", "1e+21"]
         );
     }

@@ -17,8 +17,8 @@ use super::{caller::Caller, object::Payload};
 use crate::{authorization::Attributes, request::RequestInfo, service::ApiServer};
 
 /// How long a write waits for a new CRD to be established.
-const ESTABLISH_DEADLINE: Duration = Duration::from_secs(5);
-const ESTABLISH_POLL: Duration = Duration::from_millis(50);
+const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(5);
+const ESTABLISH_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The destination of a write, before its resource is looked up.
 pub(super) struct Target {
@@ -31,19 +31,19 @@ pub(super) struct Target {
 }
 
 /// A resource that the server serves.
-pub(super) struct Served {
+pub(super) struct ServedResource {
     pub plural: String,
     pub namespaced: bool,
 }
 
 impl Target {
     /// Combines a request's fields with its object, which is parsed only if a field is missing.
-    /// `is_named` is whether the REST path contains the object's name.
+    /// `is_name_in_path` is whether the REST path contains the object's name.
     pub fn new(
         resource: Option<pb::Resource>,
         name: String,
         payload: &Payload,
-        is_named: bool,
+        is_name_in_path: bool,
     ) -> Result<Self, Status> {
         let mut target = Self {
             resource: resource.unwrap_or_default(),
@@ -53,18 +53,18 @@ impl Target {
         };
         if !target.resource.resource.is_empty()
             && !target.resource.namespace.is_empty()
-            && is_named != target.name.is_empty()
+            && is_name_in_path != target.name.is_empty()
         {
             return Ok(target);
         }
-        let object = identity(payload)?;
+        let object = decode_identity(payload)?;
         if target.name.is_empty() {
             meta::name(&object).clone_into(&mut target.name);
-        } else if !is_named && target.name != meta::name(&object) {
-            let own = meta::name(&object);
+        } else if !is_name_in_path && target.name != meta::name(&object) {
+            let actual = meta::name(&object);
             let requested = &target.name;
             return Err(Status::bad_request(format!(
-                "the name of the object ({own}) does not match the request's ({requested})"
+                "the name of the object ({actual}) does not match the request's ({requested})"
             )));
         }
         meta::namespace(&object).clone_into(&mut target.object_namespace);
@@ -81,7 +81,7 @@ impl Target {
             ));
         }
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        let differs = |requested: &str, own: &str| !requested.is_empty() && requested != own;
+        let differs = |requested: &str, actual: &str| !requested.is_empty() && requested != actual;
         if differs(&self.resource.group, group) || differs(&self.resource.version, version) {
             let message = format!(
                 "the apiVersion of the object ({api_version}) does not match the request's group \
@@ -89,8 +89,9 @@ impl Target {
             );
             return Err(Status::bad_request(message));
         }
-        (self.resource.group, self.resource.version, self.kind) =
-            (group.to_owned(), version.to_owned(), kind.to_owned());
+        group.clone_into(&mut self.resource.group);
+        version.clone_into(&mut self.resource.version);
+        kind.clone_into(&mut self.kind);
         Ok(())
     }
 
@@ -116,29 +117,29 @@ impl Target {
     }
 
     /// Looks up the target among the currently served built-in, custom and aggregated resources.
-    pub fn find(&self, server: &ApiServer) -> Option<Served> {
+    pub fn find(&self, server: &ApiServer) -> Option<ServedResource> {
         let pb::Resource { group, version, resource: plural, .. } = &self.resource;
         let custom = || match plural.as_str() {
             "" => server.storage.caches.custom.find_kind(&self.api_version(), &self.kind),
             plural => server.storage.caches.custom.find(group, version, plural),
         };
         if let Some(resource) = self.built_in().or_else(custom) {
-            return Some(Served {
+            return Some(ServedResource {
                 plural: resource.key.plural.to_owned(),
                 namespaced: resource.key.namespaced,
             });
         }
         let table = server.aggregator.table();
         let resources = table.find(group, version)?.documents.resources.as_ref()?.as_array()?;
-        let (pointer, wanted) = if plural.is_empty() {
+        let (pointer, expected) = if plural.is_empty() {
             ("/responseKind/kind", &self.kind)
         } else {
             ("/resource", plural)
         };
-        let found = resources.iter().find(|resource| text(resource, pointer) == wanted)?;
-        Some(Served {
-            plural: text(found, "/resource").to_owned(),
-            namespaced: found["scope"] == "Namespaced",
+        let entry = resources.iter().find(|resource| text(resource, pointer) == expected)?;
+        Some(ServedResource {
+            plural: text(entry, "/resource").to_owned(),
+            namespaced: entry["scope"] == "Namespaced",
         })
     }
 
@@ -167,9 +168,11 @@ impl Target {
                 );
                 return Err(Status::failure(404, "NotFound", message));
             }
-            Some(Served { namespaced: false, .. }) if is_lookup => self.resource.namespace.clear(),
-            Some(Served { namespaced: false, .. }) => {}
-            Some(Served { plural, .. })
+            Some(ServedResource { namespaced: false, .. }) if is_lookup => {
+                self.resource.namespace.clear()
+            }
+            Some(ServedResource { namespaced: false, .. }) => {}
+            Some(ServedResource { plural, .. })
                 if self.namespace().is_empty() && (is_lookup || is_built_in) =>
             {
                 return Err(Status::bad_request(format!(
@@ -188,18 +191,18 @@ impl Target {
     }
 
     /// Waits for a CRD that another server has just stored, or that is not established yet.
-    async fn wait_for_crd(&self, server: &ApiServer) -> Result<Option<Served>, Status> {
+    async fn wait_for_crd(&self, server: &ApiServer) -> Result<Option<ServedResource>, Status> {
         let mut changes = server.storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
         server.storage.catch_up().await?;
         let established = async {
             while self.find(server).is_none()
                 && server.storage.caches.custom.table().has_unserved(&self.resource.group)
             {
-                changes.changed_or_retry(Some(ESTABLISH_POLL)).await;
+                changes.changed_or_retry(Some(ESTABLISH_POLL_INTERVAL)).await;
             }
         };
         // Bound the wait, because a CRD whose names conflict is never established.
-        let _ = tokio::time::timeout(ESTABLISH_DEADLINE, established).await;
+        let _ = tokio::time::timeout(ESTABLISH_TIMEOUT, established).await;
         Ok(self.find(server))
     }
 }
@@ -211,7 +214,7 @@ async fn authorize_discovery(caller: &Caller) -> Result<(), Status> {
 }
 
 /// Decodes at least an object's apiVersion, kind, name and namespace.
-fn identity(payload: &Payload) -> Result<Value, Status> {
+fn decode_identity(payload: &Payload) -> Result<Value, Status> {
     let decoded = if payload.encoding == Encoding::Protobuf {
         protobuf::decode(&payload.body).map_err(|error| error.to_string())
     } else {

@@ -22,7 +22,7 @@ fn channel(grpc: &Grpc, user: UserInfo) -> Channel {
     }))
 }
 
-fn call_of<B>(path: &str, body: B) -> Request<B> {
+fn grpc_request<B>(path: &str, body: B) -> Request<B> {
     Request::post(path).header(header::CONTENT_TYPE, "application/grpc").body(body).unwrap()
 }
 
@@ -97,9 +97,12 @@ async fn anonymous_user_cannot_discover_which_resources_exist() {
 
 #[test]
 fn grpc_request_on_rest_path_is_not_handled_as_grpc() {
-    assert!(is_grpc(&call_of("/kontiki.api.v1.Resources/Get", ())));
-    assert!(!is_grpc(&call_of("/api/v1/namespaces/default/services/a/proxy/shop.Cart/Get", ())));
-    assert!(!is_grpc(&call_of("/apis/example.com/v1/carts", ())));
+    assert!(is_grpc(&grpc_request("/kontiki.api.v1.Resources/Get", ())));
+    assert!(!is_grpc(&grpc_request(
+        "/api/v1/namespaces/default/services/a/proxy/shop.Cart/Get",
+        ()
+    )));
+    assert!(!is_grpc(&grpc_request("/apis/example.com/v1/carts", ())));
 }
 
 #[tokio::test]
@@ -107,12 +110,12 @@ async fn call_times_out_if_request_message_never_arrives() {
     let grpc = Grpc::new(testing::server().await);
     tokio::time::pause();
     for path in ["/kontiki.api.v1.Resources/Get", "/kontiki.api.v1.Pods/Exec"] {
-        let silence = StreamBody::new(futures::stream::pending::<
+        let pending_body = StreamBody::new(futures::stream::pending::<
             Result<http_body::Frame<Bytes>, Infallible>,
         >());
         let response = tokio::time::timeout(
             BODY_TIMEOUT * 2,
-            grpc.call(UserInfo::anonymous(), call_of(path, silence)),
+            grpc.call(UserInfo::anonymous(), grpc_request(path, pending_body)),
         )
         .await;
         assert_eq!(response.unwrap().headers()["grpc-status"], "4");
@@ -125,11 +128,11 @@ async fn watch_ends_with_deadline_exceeded_at_grpc_timeout() {
     let resource =
         Some(pb::Resource { version: "v1".into(), resource: "pods".into(), ..Default::default() });
     let message = reply::frame(&pb::WatchRequest { resource, ..Default::default() });
-    let mut request = call_of("/kontiki.api.v1.Resources/Watch", response::full(message));
+    let mut request = grpc_request("/kontiki.api.v1.Resources/Watch", response::full(message));
     request.headers_mut().insert("grpc-timeout", "20S".parse().unwrap());
     let body = grpc.call(UserInfo::apiserver(), request).await.into_body();
     tokio::time::pause();
-    let ended =
+    let collected =
         tokio::time::timeout(Duration::from_secs(30), body.collect()).await.unwrap().unwrap();
-    assert_eq!(ended.trailers().unwrap()["grpc-status"], "4");
+    assert_eq!(collected.trailers().unwrap()["grpc-status"], "4");
 }

@@ -89,13 +89,16 @@ impl EventWriter {
 }
 
 /// Appends the key and length of a length-delimited field, and the beginning of its contents.
-fn put_field(bytes: &mut Vec<u8>, number: u8, length: usize, contents: &[u8]) {
-    bytes.push((number << 3) | 2);
+fn put_field(bytes: &mut Vec<u8>, field_number: u8, length: usize, contents: &[u8]) {
+    bytes.push((field_number << 3) | 2);
     encode_varint(length as u64, bytes);
     bytes.extend_from_slice(contents);
 }
 
-pub(super) async fn objects(caller: &Caller, request: pb::WatchRequest) -> Result<Reply, Status> {
+pub(super) async fn watch_objects(
+    caller: &Caller,
+    request: pb::WatchRequest,
+) -> Result<Reply, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
     let is_aggregated = |resource: &pb::Resource| {
         caller.server().aggregator.table().find(&resource.group, &resource.version).is_some()
@@ -109,7 +112,7 @@ pub(super) async fn objects(caller: &Caller, request: pb::WatchRequest) -> Resul
         caller.send(watch_request(&request)?.encoding(requested)).await?.into_parts();
     if let Some(writer) = head.extensions.remove::<EventWriter>() {
         return Ok(Reply::Stream(
-            written_events(Arc::clone(caller.server()), body, writer).boxed(),
+            encoded_events(Arc::clone(caller.server()), body, writer).boxed(),
         ));
     }
     let messages =
@@ -121,7 +124,10 @@ pub(super) async fn objects(caller: &Caller, request: pb::WatchRequest) -> Resul
     Ok(Reply::until_shutdown(caller.server(), messages))
 }
 
-pub(super) async fn rows(caller: &Caller, request: pb::WatchRequest) -> Result<Reply, Status> {
+pub(super) async fn watch_table(
+    caller: &Caller,
+    request: pb::WatchRequest,
+) -> Result<Reply, Status> {
     let encoding = object::encoding(request.encoding, Encoding::Json)?;
     let body = caller
         .send(watch_request(&request)?.header(header::ACCEPT, table::ACCEPT))
@@ -161,15 +167,15 @@ fn watch_request(request: &pb::WatchRequest) -> Result<Operation, Status> {
 
 /// The error for a watch that has ended because this server cannot serve it. `None` if it has ended
 /// normally.
-fn interruption(server: &ApiServer) -> Option<Status> {
+fn interruption_error(server: &ApiServer) -> Option<Status> {
     if server.shutdown.is_cancelled() {
         return Some(status::shutting_down());
     }
-    let is_cut_off = *server.storage.cut_off.borrow();
-    is_cut_off.then(|| Status::service_unavailable("the store has no leader"))
+    let is_leader_lost = *server.storage.cut_off.borrow();
+    is_leader_lost.then(|| Status::service_unavailable("the store has no leader"))
 }
 
-fn written_events(
+fn encoded_events(
     server: Arc<ApiServer>,
     body: Body,
     writer: EventWriter,
@@ -179,7 +185,7 @@ fn written_events(
         Poll::Ready(match ready!(chunks.poll_next_unpin(context)) {
             Some(Ok(messages)) => Some(Ok(messages)),
             Some(Err(error)) => Some(Err(Status::service_unavailable(error.to_string()))),
-            None => writer.error.get().cloned().or_else(|| interruption(&server)).map(Err),
+            None => writer.error.get().cloned().or_else(|| interruption_error(&server)).map(Err),
         })
     })
 }
@@ -194,7 +200,7 @@ fn json_events(
         |(server, mut body, mut buffer)| async move {
             match next_line(&mut body, &mut buffer).await? {
                 Some(line) => Ok(Some((parse_event(&line)?, (server, body, buffer)))),
-                None => interruption(&server).map_or(Ok(None), Err),
+                None => interruption_error(&server).map_or(Ok(None), Err),
             }
         },
     )

@@ -68,12 +68,12 @@ pub(super) async fn patch(
             return Err(Status::bad_request(format!("unknown patch type {}", request.r#type)));
         }
     };
-    let (body, sent_as) = match request.patch {
+    let (body, request_encoding) = match request.patch {
         Some(Patch::Json(json)) => (json, Encoding::Json),
         Some(Patch::Value(value)) => (object::to_json(value)?, Encoding::Value),
         None => return Err(Status::bad_request("the patch is required, as json or as value")),
     };
-    let encoding = object::encoding(request.encoding, sent_as)?;
+    let encoding = object::encoding(request.encoding, request_encoding)?;
     let operation = Operation::object(Method::PATCH, request.resource.as_ref(), &request.name)?;
     send(caller, with_options(operation, request.options).body(media_type, body), encoding).await
 }

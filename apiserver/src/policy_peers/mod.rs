@@ -100,7 +100,7 @@ pub async fn respond(
     if call.info.verb == "watch" {
         return start_watch(server, call, node, sources);
     }
-    let view = View::of(node, &sources.snapshot()?);
+    let view = View::for_node(node, &sources.snapshot()?);
     let chunks = view.list();
     server.listed_views.insert(node, view, Instant::now());
     Ok(response::from_chunks(StatusCode::OK, Encoding::Json.media_type(), chunks))
@@ -119,11 +119,11 @@ fn start_watch(
         .map(|text| read::parse_integer(text))
         .transpose()?
         .unwrap_or_default();
-    let longest = server.options.settings.watch_life.mul_f64(rand::random_range(1.0..2.0));
+    let max_timeout = server.options.settings.watch_life.mul_f64(rand::random_range(1.0..2.0));
     let timeout = if seconds > 0 {
-        Duration::from_secs(seconds.unsigned_abs()).min(longest)
+        Duration::from_secs(seconds.unsigned_abs()).min(max_timeout)
     } else {
-        longest
+        max_timeout
     };
     let slot = (
         limit::acquire(&server.watches, &call.user.name)?,
@@ -134,7 +134,7 @@ fn start_watch(
     let view = match server.listed_views.take(node) {
         _ if version == 0 => View::default(),
         Some(listed) if listed.version() == version => listed,
-        _ => View::of(node, &objects),
+        _ => View::for_node(node, &objects),
     };
     if version != 0 && view.version() != version {
         return Err(Status::expired(format!(
@@ -144,13 +144,13 @@ fn start_watch(
     let watch = Watch::new(sources, node, view);
     let outbox = Outbox::default();
     let shutdown = server.shutdown.clone();
-    let mut cut_off = server.storage.cut_off.clone();
+    let mut leader_lost = server.storage.cut_off.clone();
     let body = outbox.clone().into_body(async move {
         let _slot = slot;
         tokio::select! {
             () = shutdown.cancelled() => {}
             () = tokio::time::sleep(timeout) => {}
-            _ = cut_off.wait_for(|cut_off| *cut_off) => {}
+            _ = leader_lost.wait_for(|leader_lost| *leader_lost) => {}
             () = watch.run(outbox) => {}
         }
     });

@@ -68,7 +68,7 @@ impl Selection {
 pub struct Scope {
     node: String,
     /// The namespaces whose policies can select a pod of the node.
-    pub own_namespaces: BTreeSet<String>,
+    pub local_namespaces: BTreeSet<String>,
     /// By the text form of their selectors, which removes duplicates.
     selections: BTreeMap<String, Selection>,
     /// The selectors from which the namespaces of `selections` were resolved.
@@ -78,26 +78,26 @@ pub struct Scope {
 impl Scope {
     /// A pod counts from the time that it is bound, so that its peers are sent while its sandbox is
     /// being created.
-    pub fn of(node: &str, objects: &Objects) -> Self {
+    pub fn for_node(node: &str, objects: &Objects) -> Self {
         let mut scope = Self { node: node.to_owned(), ..Self::default() };
-        let mut own_pods = scope.own_pods(objects);
-        own_pods.retain(|pod| pod.policy_pod().is_some_and(|pod| !pod.is_exempt));
-        let own_namespaces: BTreeSet<String> =
-            own_pods.iter().map(|pod| pod.namespace().to_owned()).collect();
-        for namespace in &own_namespaces {
+        let mut local_pods = scope.local_pods(objects);
+        local_pods.retain(|pod| pod.policy_pod().is_some_and(|pod| !pod.is_exempt));
+        let local_namespaces: BTreeSet<String> =
+            local_pods.iter().map(|pod| pod.namespace().to_owned()).collect();
+        for namespace in &local_namespaces {
             for policy in
                 objects.policies.under(&keys::collection(objects.policy_resource, namespace))
             {
                 let policy = policy.encoded.value_without_owners();
                 let selector = LabelSelector::from_value(&policy["spec"]["podSelector"]);
-                if own_pods.iter().any(|pod| {
+                if local_pods.iter().any(|pod| {
                     pod.namespace() == namespace.as_str() && selector.matches(&pod.header.labels)
                 }) {
                     scope.add_policy(namespace, &policy["spec"], &objects.namespaces);
                 }
             }
         }
-        Self { own_namespaces, ..scope }
+        Self { local_namespaces, ..scope }
     }
 
     fn add_policy(&mut self, namespace: &str, spec: &Value, namespaces: &Snapshot) {
@@ -162,60 +162,60 @@ impl Scope {
         });
     }
 
-    fn own_interest(&self, resource: &Resource) -> WatchScope {
+    fn local_watch_scope(&self, resource: &Resource) -> WatchScope {
         let terms =
             vec![FieldTerm { path: NODE_NAME.to_owned(), equal: true, value: self.node.clone() }];
         WatchScope::for_request(resource, "", &LabelSelector::default(), &FieldSelector { terms })
     }
 
-    fn own_pods(&self, objects: &Objects) -> Vec<Arc<CachedObject>> {
+    fn local_pods(&self, objects: &Objects) -> Vec<Arc<CachedObject>> {
         let resource = objects.pod_resource;
         let any = LabelSelector::default();
         let candidates = objects.pods.candidates(
-            &self.own_interest(resource),
+            &self.local_watch_scope(resource),
             &any,
             &resource.prefix,
             &resource.prefix,
         );
-        candidates.filter(|pod| self.is_own(resource, pod)).cloned().collect()
+        candidates.filter(|pod| self.is_local(resource, pod)).cloned().collect()
     }
 
-    fn is_own(&self, resource: &Resource, pod: &CachedObject) -> bool {
+    fn is_local(&self, resource: &Resource, pod: &CachedObject) -> bool {
         pod.field(resource, NODE_NAME) == Some(self.node.as_str())
     }
 
     /// The projection of the pod with this store key, if the pod exists and is in scope.
     pub fn get(&self, objects: &Objects, key: &str) -> Option<Arc<PolicyPod>> {
         let pod = objects.pods.get(key)?;
-        let is_needed = self.is_own(objects.pod_resource, pod)
+        let is_needed = self.is_local(objects.pod_resource, pod)
             || self.selections.values().any(|selection| selection.matches(pod));
         if is_needed { pod.policy_pod().cloned() } else { None }
     }
 
     /// The store keys of the pods in scope.
     pub fn keys(&self, objects: &Objects) -> BTreeSet<Arc<str>> {
-        let mut found: BTreeSet<Arc<str>> =
-            self.own_pods(objects).iter().map(|pod| Arc::clone(&pod.key)).collect();
+        let mut pod_keys: BTreeSet<Arc<str>> =
+            self.local_pods(objects).iter().map(|pod| Arc::clone(&pod.key)).collect();
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
                 let pods = objects.pods.matching_labels(
                     &keys::collection(objects.pod_resource, namespace),
                     &selection.pods,
                 );
-                found.extend(
+                pod_keys.extend(
                     pods.filter(|pod| selection.matches(pod)).map(|pod| Arc::clone(&pod.key)),
                 );
             }
         }
-        found
+        pod_keys
     }
 
     /// The subscriptions that together receive every event of the pods in scope.
-    pub fn pod_interests(&self, resource: &Resource) -> HashSet<WatchScope> {
-        let mut interests = HashSet::from([self.own_interest(resource)]);
+    pub fn pod_watch_scopes(&self, resource: &Resource) -> HashSet<WatchScope> {
+        let mut watch_scopes = HashSet::from([self.local_watch_scope(resource)]);
         for selection in self.selections.values() {
             for namespace in selection.searched_namespaces() {
-                interests.insert(WatchScope::for_request(
+                watch_scopes.insert(WatchScope::for_request(
                     resource,
                     namespace,
                     &selection.pods,
@@ -223,14 +223,14 @@ impl Scope {
                 ));
             }
         }
-        interests
+        watch_scopes
     }
 
     /// Whether a change of a pod can change the scope itself.
     pub fn depends_on_pod(&self, resource: &Resource, change: &Change) -> bool {
         let (new, old) = change.states();
         let [new, old] = [new, old].map(|pod| {
-            let pod = pod.filter(|pod| self.is_own(resource, pod))?;
+            let pod = pod.filter(|pod| self.is_local(resource, pod))?;
             (!pod.policy_pod()?.is_exempt).then_some(&pod.header.labels)
         });
         new != old

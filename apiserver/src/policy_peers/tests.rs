@@ -195,8 +195,9 @@ async fn node_reads_only_the_projection_of_a_peer() {
         get(&handle, &node("a"), "/api/v1/watch/namespaces/default/pods/web/policy-peers").await.0,
         404
     );
-    let (_, own) = get(&handle, &node("a"), "/api/v1/pods?fieldSelector=spec.nodeName%3Da").await;
-    assert_eq!(own["items"][0]["spec"]["containers"][0]["env"][0]["value"], "private");
+    let (_, local_pods) =
+        get(&handle, &node("a"), "/api/v1/pods?fieldSelector=spec.nodeName%3Da").await;
+    assert_eq!(local_pods["items"][0]["spec"]["containers"][0]["env"][0]["value"], "private");
 }
 
 #[tokio::test]

@@ -28,8 +28,8 @@ pub struct View {
 }
 
 impl View {
-    pub fn of(node: &str, objects: &Objects) -> Self {
-        let scope = Scope::of(node, objects);
+    pub fn for_node(node: &str, objects: &Objects) -> Self {
+        let scope = Scope::for_node(node, objects);
         let mut view = Self::default();
         for key in scope.keys(objects) {
             let pod = scope.get(objects, &key);

@@ -63,13 +63,13 @@ impl Sources {
         revision: i64,
     ) -> Result<Vec<(Kind, Subscription)>, WindowError> {
         let mut subscriptions = Vec::new();
-        for interest in scope.pod_interests(self.pods.resource) {
-            subscriptions.push((Kind::Pod, self.pods.subscribe(interest, revision)?));
+        for watch_scope in scope.pod_watch_scopes(self.pods.resource) {
+            subscriptions.push((Kind::Pod, self.pods.subscribe(watch_scope, revision)?));
         }
-        for namespace in &scope.own_namespaces {
-            let interest =
+        for namespace in &scope.local_namespaces {
+            let watch_scope =
                 WatchScope::Namespace(keys::collection(self.policies.resource, namespace));
-            subscriptions.push((Kind::Policy, self.policies.subscribe(interest, revision)?));
+            subscriptions.push((Kind::Policy, self.policies.subscribe(watch_scope, revision)?));
         }
         if !scope.namespace_selectors.is_empty() {
             subscriptions.push((
@@ -138,8 +138,11 @@ impl Watch {
     }
 
     fn watcher_count(&self) -> usize {
-        let of_pods = self.subscriptions.iter().filter(|(kind, _)| *kind == Kind::Pod);
-        of_pods.map(|(_, subscription)| subscription.watcher_count()).max().unwrap_or_default()
+        let pod_subscriptions = self.subscriptions.iter().filter(|(kind, _)| *kind == Kind::Pod);
+        pod_subscriptions
+            .map(|(_, subscription)| subscription.watcher_count())
+            .max()
+            .unwrap_or_default()
     }
 
     /// Brings the view up to date and returns the encoded events.
@@ -152,7 +155,7 @@ impl Watch {
         let mut needs_full_sync = changes.is_err() || self.subscriptions.is_empty();
         let Changes { mut pods, affects_scope } = changes.unwrap_or_default();
         if needs_full_sync || affects_scope {
-            let scope = Scope::of(&self.node, &objects);
+            let scope = Scope::for_node(&self.node, &objects);
             needs_full_sync |= scope != self.scope;
             self.scope = scope;
         }

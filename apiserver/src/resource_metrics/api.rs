@@ -73,7 +73,7 @@ fn schemas(prefix: &str) -> Value {
     let usage = json!({ "type": "object", "additionalProperties": text() });
     let meta = json!({ "type": "object" });
     let gvk = |kind: &str| json!([{ "group": GROUP, "version": VERSION, "kind": kind }]);
-    let object = |kind: &str, own: Value| {
+    let object = |kind: &str, extra_properties: Value| {
         let mut properties = json!({
             "apiVersion": text(),
             "kind": text(),
@@ -81,7 +81,7 @@ fn schemas(prefix: &str) -> Value {
             "timestamp": { "type": "string", "format": "date-time" },
             "window": text(),
         });
-        for (field, schema) in own.as_object().into_iter().flatten() {
+        for (field, schema) in extra_properties.as_object().into_iter().flatten() {
             properties[field] = schema.clone();
         }
         json!({
@@ -111,8 +111,8 @@ fn schemas(prefix: &str) -> Value {
     })
 }
 
-/// The OpenAPI paths. `answer` builds the response object for a schema name.
-fn paths(answer: impl Fn(&str) -> Value) -> Value {
+/// The OpenAPI paths. `response` builds the response object for a schema name.
+fn paths(response: impl Fn(&str) -> Value) -> Value {
     let mut paths = json!({});
     let base = format!("/apis/{GROUP}/{VERSION}");
     let mut add = |path: String, action: &str, kind: &str| {
@@ -125,7 +125,7 @@ fn paths(answer: impl Fn(&str) -> Value) -> Value {
                         "ForAllNamespaces"
                     },
                 ),
-                "responses": { "200": answer(&schema) },
+                "responses": { "200": response(&schema) },
                 "x-kubernetes-action": action,
                 "x-kubernetes-group-version-kind": {
                     "group": GROUP,
@@ -144,24 +144,24 @@ fn paths(answer: impl Fn(&str) -> Value) -> Value {
 }
 
 static V2: LazyLock<Value> = LazyLock::new(|| {
-    let answer = |name: &str| {
+    let response = |name: &str| {
         json!({
             "description": "OK",
             "schema": { "$ref": format!("#/definitions/{name}") },
         })
     };
-    json!({ "paths": paths(answer), "definitions": schemas("#/definitions/") })
+    json!({ "paths": paths(response), "definitions": schemas("#/definitions/") })
 });
 
 static V3: LazyLock<Value> = LazyLock::new(|| {
-    let answer = |name: &str| {
+    let response = |name: &str| {
         let schema = json!({ "$ref": format!("#/components/schemas/{name}") });
         json!({ "description": "OK", "content": { "application/json": { "schema": schema } } })
     };
     json!({
         "openapi": "3.0.0",
         "info": { "title": "Kubernetes", "version": VERSION },
-        "paths": paths(answer),
+        "paths": paths(response),
         "components": { "schemas": schemas("#/components/schemas/") },
     })
 });

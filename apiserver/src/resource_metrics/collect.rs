@@ -23,40 +23,40 @@ use crate::{
 };
 
 /// A snapshot younger than this is served without scraping.
-const FRESH: Duration = Duration::from_secs(10);
+const SNAPSHOT_TTL: Duration = Duration::from_secs(10);
 /// A reading older than this is not used to compute rates.
-const STALE: Duration = Duration::from_secs(90);
+const READING_AGE_MAX: Duration = Duration::from_secs(90);
 /// Delay between the first two scrapes of a node.
-const FIRST_WINDOW: Duration = Duration::from_secs(1);
+const INITIAL_WINDOW: Duration = Duration::from_secs(1);
 /// Timeout for scraping one kubelet.
-const NODE_DEADLINE: Duration = Duration::from_secs(3);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request waits for a scrape round.
-const ROUND_DEADLINE: Duration = Duration::from_secs(8);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum number of concurrent scrapes.
-const AT_ONCE: usize = 32;
+const CONCURRENT_SCRAPES_MAX: usize = 32;
 /// Size limit of a kubelet response, far above the response size of a fully loaded node.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// The kubelet endpoint to scrape.
 const PATH: &str = "/metrics/resource";
 
 /// Resource usage of all successfully scraped nodes and their pods.
 #[derive(Debug, Default)]
 pub struct Snapshot {
-    pub(super) taken: Option<Instant>,
+    pub(super) scraped_at: Option<Instant>,
     /// Keyed by node name.
     pub nodes: BTreeMap<String, NodeUsage>,
 }
 
 impl Snapshot {
     fn is_fresh(&self) -> bool {
-        self.taken.is_some_and(|taken| taken.elapsed() < FRESH)
+        self.scraped_at.is_some_and(|scraped_at| scraped_at.elapsed() < SNAPSHOT_TTL)
     }
 }
 
 /// Handle to the scraping task.
 pub struct Collector {
-    wanted: mpsc::Sender<()>,
-    found: watch::Receiver<Arc<Snapshot>>,
+    scrape_requests: mpsc::Sender<()>,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
 impl Collector {
@@ -68,97 +68,109 @@ impl Collector {
         kubelets: Option<(Arc<KubeletClient>, Vec<String>)>,
         cancel: CancellationToken,
     ) -> Self {
-        let (wanted, mut requests) = mpsc::channel(1);
-        let (publish, found) = watch::channel(Arc::<Snapshot>::default());
+        let (scrape_requests, mut requests) = mpsc::channel(1);
+        let (snapshot_sender, snapshots) = watch::channel(Arc::<Snapshot>::default());
         tokio::spawn(async move {
-            let mut known: HashMap<String, (Instant, Reading)> = HashMap::new();
+            let mut last_readings: HashMap<String, (Instant, Reading)> = HashMap::new();
             loop {
                 tokio::select! {
                     () = cancel.cancelled() => return,
                     request = requests.recv() => if request.is_none() { return },
                 }
-                if publish.borrow().is_fresh() {
+                if snapshot_sender.borrow().is_fresh() {
                     continue;
                 }
                 let nodes = match &kubelets {
-                    Some((kubelet, types)) => round(&storage, kubelet, types, &mut known).await,
+                    Some((kubelet, address_types)) => {
+                        scrape_all(&storage, kubelet, address_types, &mut last_readings).await
+                    }
                     None => BTreeMap::new(),
                 };
-                publish.send_replace(Arc::new(Snapshot { taken: Some(Instant::now()), nodes }));
+                snapshot_sender
+                    .send_replace(Arc::new(Snapshot { scraped_at: Some(Instant::now()), nodes }));
             }
         });
-        Self { wanted, found }
+        Self { scrape_requests, snapshots }
     }
 
     /// Returns the current usage, scraping first if the snapshot is stale.
     pub async fn snapshot(&self) -> Arc<Snapshot> {
-        let mut found = self.found.clone();
-        let now = Arc::clone(&found.borrow_and_update());
-        if now.is_fresh() {
-            return now;
+        let mut snapshots = self.snapshots.clone();
+        let current = Arc::clone(&snapshots.borrow_and_update());
+        if current.is_fresh() {
+            return current;
         }
         // A full channel means that a scrape is already requested.
-        let _ = self.wanted.try_send(());
+        let _ = self.scrape_requests.try_send(());
         // On timeout, return the stale snapshot.
-        let _ = tokio::time::timeout(ROUND_DEADLINE, found.changed()).await;
-        let latest = found.borrow();
+        let _ = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshots.changed()).await;
+        let latest = snapshots.borrow();
         Arc::clone(&latest)
     }
 }
 
+async fn scrape(kubelet: &KubeletClient, address: &str, port: u16) -> anyhow::Result<Reading> {
+    let body = kubelet
+        .get(address, port, PATH, RESPONSE_BYTES_MAX, SCRAPE_TIMEOUT)
+        .await
+        .map_err(anyhow::Error::msg)?;
+    Ok(readings::parse(&String::from_utf8_lossy(&body)))
+}
+
 /// Scrapes every node. A node without a previous reading is scraped twice.
-async fn round(
+async fn scrape_all(
     storage: &Storage,
     kubelet: &KubeletClient,
-    types: &[String],
-    known: &mut HashMap<String, (Instant, Reading)>,
+    address_types: &[String],
+    last_readings: &mut HashMap<String, (Instant, Reading)>,
 ) -> BTreeMap<String, NodeUsage> {
     let Some(cache) = registry::of(&NODES).and_then(|nodes| storage.caches.of(nodes)) else {
         return BTreeMap::new();
     };
     let nodes = cache.snapshot();
     let address = |object: &Arc<crate::cache::CachedObject>| {
-        Some((object.name().to_owned(), kubelet::address_of(&object.encoded.value(), types)?))
+        Some((
+            object.name().to_owned(),
+            kubelet::address_of(&object.encoded.value(), address_types)?,
+        ))
     };
     let targets: Vec<_> = nodes.values().filter_map(address).collect();
-    known.retain(|name, (read, _)| {
-        read.elapsed() < STALE && targets.iter().any(|(target, _)| target == name)
+    last_readings.retain(|name, (scraped_at, _)| {
+        scraped_at.elapsed() < READING_AGE_MAX && targets.iter().any(|(target, _)| target == name)
     });
     let readings = targets.into_iter().map(|(name, (address, port))| {
-        let before = known.get(&name).cloned();
+        let previous = last_readings.get(&name).cloned();
         async move {
-            let read = async || {
-                let body = kubelet.get(&address, port, PATH, ANSWER_BYTES_MAX, NODE_DEADLINE).await;
-                body.map(|body| readings::parse(&String::from_utf8_lossy(&body)))
-            };
-            let found = async {
-                let older = match before {
+            let read = || scrape(kubelet, &address, port);
+            let reading_pair = async {
+                let older = match previous {
                     Some((_, reading)) => reading,
                     None => {
                         let first = read().await?;
-                        tokio::time::sleep(FIRST_WINDOW).await;
+                        tokio::time::sleep(INITIAL_WINDOW).await;
                         first
                     }
                 };
                 anyhow::Ok((older, read().await?))
             };
-            (name, found.await)
+            (name, reading_pair.await)
         }
     });
-    let found: Vec<_> = futures::stream::iter(readings).buffer_unordered(AT_ONCE).collect().await;
+    let scrapes: Vec<_> =
+        futures::stream::iter(readings).buffer_unordered(CONCURRENT_SCRAPES_MAX).collect().await;
     let mut usage = BTreeMap::new();
-    for (name, readings) in found {
+    for (name, readings) in scrapes {
         match readings {
             Ok((older, newer)) => {
-                usage.insert(name.clone(), rates::between(&older, &newer));
-                known.insert(name, (Instant::now(), newer));
+                usage.insert(name.clone(), rates::usage_between(&older, &newer));
+                last_readings.insert(name, (Instant::now(), newer));
             }
             Err(error) => {
                 tracing::debug!(
                     node = name,
                     error = format!("{error:#}"),
                     "cannot scrape the kubelet's resource metrics"
-                )
+                );
             }
         }
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{
     api::{self, GROUP, Kind, VERSION},
     collect::Snapshot,
-    rates::{Measured, Usage},
+    rates::{Measurement, Usage},
 };
 use crate::{
     aggregation::Extension,
@@ -26,6 +26,7 @@ use crate::{
 };
 
 /// Handles a request for `metrics.k8s.io`.
+#[deprecated(note = "answer=>handle")]
 pub async fn answer(
     server: &ApiServer,
     call: &Call,
@@ -63,12 +64,12 @@ pub async fn answer(
             } else {
                 info.name.clone()
             };
-            let missing = || Status::not_found(GROUP, &kind.kind.to_lowercase(), &qualified);
+            let not_found = || Status::not_found(GROUP, &kind.kind.to_lowercase(), &qualified);
             let object =
-                object.map_err(|status| if status.code == 404 { missing() } else { status })?;
-            let found = metrics(kind, &object.encoded.value(), &snapshot, Timestamp::now())
-                .ok_or_else(missing)?;
-            render(kind, vec![found], &accepted, include, true)
+                object.map_err(|status| if status.code == 404 { not_found() } else { status })?;
+            let item = metrics_object(kind, &object.encoded.value(), &snapshot, Timestamp::now())
+                .ok_or_else(not_found)?;
+            render(kind, vec![item], &accepted, include, true)
         }
         "list" => {
             render(kind, list(server, call, resource, kind).await?, &accepted, include, false)
@@ -97,12 +98,17 @@ async fn list(
     Ok(page?
         .objects
         .iter()
-        .filter_map(|object| metrics(kind, &object.encoded.value(), &snapshot, now))
+        .filter_map(|object| metrics_object(kind, &object.encoded.value(), &snapshot, now))
         .collect())
 }
 
 /// Builds the NodeMetrics or PodMetrics of an object, or `None` if its usage is unknown.
-fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> Option<Value> {
+fn metrics_object(
+    kind: Kind,
+    object: &Value,
+    snapshot: &Snapshot,
+    now: Timestamp,
+) -> Option<Value> {
     let name = meta::name(object);
     let mut metadata = json!({ "name": name, "creationTimestamp": meta::time(now) });
     if object["metadata"]["labels"].is_object() {
@@ -114,33 +120,36 @@ fn metrics(kind: Kind, object: &Value, snapshot: &Snapshot, now: Timestamp) -> O
         "metadata": metadata,
     });
     if kind == api::NODES {
-        let measured = snapshot.nodes.get(name)?.node.as_ref()?;
-        put_time(&mut metrics, measured)?;
-        metrics["usage"] = amounts(&measured.usage);
+        let measurement = snapshot.nodes.get(name)?.node.as_ref()?;
+        set_time_window(&mut metrics, measurement)?;
+        metrics["usage"] = resource_list(&measurement.usage);
         return Some(metrics);
     }
     let node = object["spec"]["nodeName"].as_str()?;
-    let measured = snapshot
+    let measurement = snapshot
         .nodes
         .get(node)?
         .pods
         .get(&(meta::namespace(object).to_owned(), name.to_owned()))?;
     metrics["metadata"]["namespace"] = meta::namespace(object).into();
-    put_time(&mut metrics, measured)?;
-    let containers =
-        measured.usage.iter().map(|(name, usage)| json!({ "name": name, "usage": amounts(usage) }));
+    set_time_window(&mut metrics, measurement)?;
+    let containers = measurement
+        .usage
+        .iter()
+        .map(|(name, usage)| json!({ "name": name, "usage": resource_list(usage) }));
     metrics["containers"] = containers.collect();
     Some(metrics)
 }
 
-fn put_time<T>(metrics: &mut Value, measured: &Measured<T>) -> Option<()> {
-    metrics["timestamp"] = meta::time(Timestamp::from_millisecond(measured.at).ok()?).into();
-    metrics["window"] = window(measured.window_ms).into();
+fn set_time_window<T>(metrics: &mut Value, measurement: &Measurement<T>) -> Option<()> {
+    metrics["timestamp"] =
+        meta::time(Timestamp::from_millisecond(measurement.timestamp_ms).ok()?).into();
+    metrics["window"] = format_window(measurement.window_ms).into();
     Some(())
 }
 
 /// Formats a duration in Go syntax, such as `1m15.25s`.
-fn window(milliseconds: i64) -> String {
+fn format_window(milliseconds: i64) -> String {
     let minutes = milliseconds / 60_000;
     let rest = milliseconds % 60_000;
     let seconds = format!("{}.{:03}", rest / 1000, rest % 1000);
@@ -148,15 +157,15 @@ fn window(milliseconds: i64) -> String {
     if minutes == 0 { format!("{seconds}s") } else { format!("{minutes}m{seconds}s") }
 }
 
-fn amounts(usage: &Usage) -> Value {
-    json!({ "cpu": cpu(usage), "memory": memory(usage) })
+fn resource_list(usage: &Usage) -> Value {
+    json!({ "cpu": format_cpu(usage), "memory": format_memory(usage) })
 }
 
-fn cpu(usage: &Usage) -> String {
+fn format_cpu(usage: &Usage) -> String {
     if usage.cpu_nanocores == 0 { "0".to_owned() } else { format!("{}n", usage.cpu_nanocores) }
 }
 
-fn memory(usage: &Usage) -> String {
+fn format_memory(usage: &Usage) -> String {
     format!("{}Ki", usage.memory_bytes / 1024)
 }
 
@@ -169,7 +178,7 @@ fn render(
     single: bool,
 ) -> Value {
     match &accepted.representation {
-        Representation::Table(version) => in_table(&items, &encode::meta_version(version), include),
+        Representation::Table(version) => to_table(&items, &encode::meta_version(version), include),
         Representation::Partial(version) => {
             let group_version = encode::meta_version(version);
             let mut partial: Vec<Value> = items
@@ -204,7 +213,7 @@ fn render(
     }
 }
 
-fn in_table(items: &[Value], group_version: &str, include: IncludeObject) -> Value {
+fn to_table(items: &[Value], group_version: &str, include: IncludeObject) -> Value {
     let column = |name: &str, format: &str, description: &str| {
         json!({
             "name": name,
@@ -220,11 +229,12 @@ fn in_table(items: &[Value], group_version: &str, include: IncludeObject) -> Val
             .into_iter()
             .flatten()
             .map(|container| &container["usage"]);
-        let own = item.get("usage").into_iter().chain(containers);
+        let usages = item.get("usage").into_iter().chain(containers);
         let parse = |usage: &Value| {
             usage[resource].as_str()?.parse::<kontiki_api::quantity::Quantity>().ok()
         };
-        let total: i128 = own.filter_map(parse).map(|quantity| i128::from(quantity.milli())).sum();
+        let total: i128 =
+            usages.filter_map(parse).map(|quantity| i128::from(quantity.milli())).sum();
         if resource == "cpu" { format!("{total}m") } else { format!("{}Ki", total / 1000 / 1024) }
     };
     let row = |item: &Value| {
@@ -267,8 +277,13 @@ mod tests {
         let usage = |cpu_nanocores| Usage { cpu_nanocores, memory_bytes: 10 << 20 };
         let containers =
             BTreeMap::from([("a".to_owned(), usage(1_500_000)), ("b".to_owned(), usage(0))]);
-        let pod = Measured { at: 1_767_225_600_000, window_ms: 75_250, usage: containers };
-        let node = Measured { at: 1_767_225_600_000, window_ms: 10_000, usage: usage(250_000_000) };
+        let pod =
+            Measurement { timestamp_ms: 1_767_225_600_000, window_ms: 75_250, usage: containers };
+        let node = Measurement {
+            timestamp_ms: 1_767_225_600_000,
+            window_ms: 10_000,
+            usage: usage(250_000_000),
+        };
         let pods = HashMap::from([(("n".to_owned(), "p".to_owned()), pod)]);
         Snapshot {
             nodes: BTreeMap::from([("w".to_owned(), NodeUsage { node: Some(node), pods })]),
@@ -280,30 +295,30 @@ mod tests {
     fn objects_and_tables_match_metrics_server() {
         let now = Timestamp::UNIX_EPOCH;
         let node = json!({ "metadata": { "name": "w", "labels": { "a": "b" } } });
-        let found = metrics(api::NODES, &node, &snapshot(), now).unwrap();
-        assert_eq!(found["usage"], json!({ "cpu": "250000000n", "memory": "10240Ki" }));
+        let item = metrics_object(api::NODES, &node, &snapshot(), now).unwrap();
+        assert_eq!(item["usage"], json!({ "cpu": "250000000n", "memory": "10240Ki" }));
         assert_eq!(
-            (&found["timestamp"], &found["window"]),
+            (&item["timestamp"], &item["window"]),
             (&json!("2026-01-01T00:00:00Z"), &json!("10s"))
         );
-        assert_eq!(found["metadata"]["labels"]["a"], "b");
+        assert_eq!(item["metadata"]["labels"]["a"], "b");
         let pod =
             json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "w" } });
-        let found = metrics(api::PODS, &pod, &snapshot(), now).unwrap();
-        assert_eq!(found["window"], "1m15.25s");
+        let item = metrics_object(api::PODS, &pod, &snapshot(), now).unwrap();
+        assert_eq!(item["window"], "1m15.25s");
         assert_eq!(
-            found["containers"][0],
+            item["containers"][0],
             json!({ "name": "a", "usage": { "cpu": "1500000n", "memory": "10240Ki" } })
         );
-        assert_eq!(found["containers"][1]["usage"]["cpu"], "0");
+        assert_eq!(item["containers"][1]["usage"]["cpu"], "0");
         let accepted =
             Accepted { representation: Representation::Table("v1".into()), ..Accepted::default() };
-        let table = render(api::PODS, vec![found.clone()], &accepted, IncludeObject::None, false);
+        let table = render(api::PODS, vec![item.clone()], &accepted, IncludeObject::None, false);
         assert_eq!(table["rows"][0]["cells"], json!(["p", "2m", "20480Ki", "1m15.25s"]));
-        let list = render(api::PODS, vec![found], &Accepted::default(), IncludeObject::None, false);
+        let list = render(api::PODS, vec![item], &Accepted::default(), IncludeObject::None, false);
         assert_eq!((&list["kind"], list["items"][0].get("kind")), (&json!("PodMetricsList"), None));
-        let elsewhere =
+        let unscraped_pod =
             json!({ "metadata": { "name": "p", "namespace": "n" }, "spec": { "nodeName": "x" } });
-        assert_eq!(metrics(api::PODS, &elsewhere, &snapshot(), now), None);
+        assert_eq!(metrics_object(api::PODS, &unscraped_pod, &snapshot(), now), None);
     }
 }

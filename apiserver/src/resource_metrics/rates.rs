@@ -14,9 +14,9 @@ pub struct Usage {
 
 /// Usage measured over a time window.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Measured<T> {
+pub struct Measurement<T> {
     /// End of the window, in milliseconds since the epoch.
-    pub at: i64,
+    pub timestamp_ms: i64,
     pub window_ms: i64,
     pub usage: T,
 }
@@ -28,41 +28,45 @@ pub type Containers = BTreeMap<String, Usage>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeUsage {
     /// `None` until the node appears in two readings.
-    pub node: Option<Measured<Usage>>,
+    pub node: Option<Measurement<Usage>>,
     /// Keyed by namespace and name.
-    pub pods: HashMap<(String, String), Measured<Containers>>,
+    pub pods: HashMap<(String, String), Measurement<Containers>>,
 }
 
 /// Computes the usage between two readings. A container that started in between is measured from
 /// its start time.
 #[must_use]
-pub fn between(older: &Reading, newer: &Reading) -> NodeUsage {
-    let node = newer.node.as_ref().and_then(|after| of(older.node.as_ref(), after));
-    let mut pods: HashMap<(String, String), Measured<Containers>> = HashMap::new();
+pub fn usage_between(older: &Reading, newer: &Reading) -> NodeUsage {
+    let node = newer.node.as_ref().and_then(|after| measure(older.node.as_ref(), after));
+    let mut pods: HashMap<(String, String), Measurement<Containers>> = HashMap::new();
     for ((namespace, pod, container), after) in &newer.containers {
         let before = older.containers.get(&(namespace.clone(), pod.clone(), container.clone()));
-        let Some(measured) = of(before, after) else { continue };
+        let Some(measurement) = measure(before, after) else { continue };
         let entry = pods.entry((namespace.clone(), pod.clone())).or_default();
         // A pod gets the oldest timestamp and the longest window of its containers.
-        entry.at = if entry.at == 0 { measured.at } else { entry.at.min(measured.at) };
-        entry.window_ms = entry.window_ms.max(measured.window_ms);
-        entry.usage.insert(container.clone(), measured.usage);
+        entry.timestamp_ms = if entry.timestamp_ms == 0 {
+            measurement.timestamp_ms
+        } else {
+            entry.timestamp_ms.min(measurement.timestamp_ms)
+        };
+        entry.window_ms = entry.window_ms.max(measurement.window_ms);
+        entry.usage.insert(container.clone(), measurement.usage);
     }
     NodeUsage { node, pods }
 }
 
-fn of(before: Option<&Counters>, after: &Counters) -> Option<Measured<Usage>> {
+fn measure(before: Option<&Counters>, after: &Counters) -> Option<Measurement<Usage>> {
     // A restart resets the counter to zero.
-    let same = before.filter(|before| {
+    let same_instance = before.filter(|before| {
         before.started_at == after.started_at && before.cpu_seconds <= after.cpu_seconds
     });
-    let (cpu, since) = match same {
-        Some(before) => (before.cpu_seconds, before.at),
-        #[allow(clippy::cast_possible_truncation, reason = "milliseconds of this age fit")]
+    let (cpu, since) = match same_instance {
+        Some(before) => (before.cpu_seconds, before.timestamp_ms),
+        #[allow(clippy::cast_possible_truncation, reason = "a Unix time in milliseconds fits")]
         None if after.started_at > 0.0 => (0.0, (after.started_at * 1e3) as i64),
         None => return None,
     };
-    let window_ms = after.at - since;
+    let window_ms = after.timestamp_ms - since;
     if window_ms <= 0 {
         return None;
     }
@@ -70,28 +74,28 @@ fn of(before: Option<&Counters>, after: &Counters) -> Option<Measured<Usage>> {
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
         clippy::cast_sign_loss,
-        reason = "figures are not negative"
+        reason = "usage is not negative"
     )]
     let usage = Usage {
         cpu_nanocores: ((after.cpu_seconds - cpu) / (window_ms as f64 / 1e3) * 1e9) as u64,
         memory_bytes: after.memory_bytes as u64,
     };
-    Some(Measured { at: after.at, window_ms, usage })
+    Some(Measurement { timestamp_ms: after.timestamp_ms, window_ms, usage })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn counters(cpu_seconds: f64, started_at: f64, at: i64) -> Counters {
-        Counters { cpu_seconds, memory_bytes: 4096.0, started_at, at }
+    fn counters(cpu_seconds: f64, started_at: f64, timestamp_ms: i64) -> Counters {
+        Counters { cpu_seconds, memory_bytes: 4096.0, started_at, timestamp_ms }
     }
 
     fn reading(node: Counters, containers: &[(&str, Counters)]) -> Reading {
         let key = |name: &str| ("n".to_owned(), "p".to_owned(), name.to_owned());
         Reading {
             node: Some(node),
-            containers: containers.iter().map(|(name, one)| (key(name), *one)).collect(),
+            containers: containers.iter().map(|(name, counters)| (key(name), *counters)).collect(),
         }
     }
 
@@ -111,19 +115,23 @@ mod tests {
                 ("d", counters(1.0, 0.0, 30_000)),
             ],
         );
-        let found = between(&older, &newer);
+        let result = usage_between(&older, &newer);
         let usage = |cpu_nanocores| Usage { cpu_nanocores, memory_bytes: 4096 };
         assert_eq!(
-            found.node,
-            Some(Measured { at: 30_000, window_ms: 10_000, usage: usage(500_000_000) })
+            result.node,
+            Some(Measurement {
+                timestamp_ms: 30_000,
+                window_ms: 10_000,
+                usage: usage(500_000_000)
+            })
         );
-        let pod = &found.pods[&("n".to_owned(), "p".to_owned())];
-        assert_eq!((pod.at, pod.window_ms), (30_000, 10_000));
-        let wanted = [("a", 500_000_000), ("b", 500_000_000), ("c", 200_000_000)];
+        let pod = &result.pods[&("n".to_owned(), "p".to_owned())];
+        assert_eq!((pod.timestamp_ms, pod.window_ms), (30_000, 10_000));
+        let expected = [("a", 500_000_000), ("b", 500_000_000), ("c", 200_000_000)];
         assert_eq!(
             pod.usage,
-            wanted.into_iter().map(|(name, cpu)| (name.to_owned(), usage(cpu))).collect()
+            expected.into_iter().map(|(name, cpu)| (name.to_owned(), usage(cpu))).collect()
         );
-        assert_eq!(between(&newer, &newer).node, None, "no time has passed");
+        assert_eq!(usage_between(&newer, &newer).node, None, "no time has passed");
     }
 }

@@ -15,7 +15,7 @@ pub struct Counters {
     /// Start time in seconds since the epoch; 0 if unknown.
     pub started_at: f64,
     /// When this was measured, in milliseconds since the epoch.
-    pub at: i64,
+    pub timestamp_ms: i64,
 }
 
 /// One scrape of a kubelet.
@@ -30,7 +30,9 @@ pub struct Reading {
 pub fn parse(text: &str) -> Reading {
     let mut reading = Reading::default();
     for line in text.lines().filter(|line| !line.starts_with('#')) {
-        let Some((name, labels, value, at)) = sample(line) else { continue };
+        let Some(Sample { name, labels, value, timestamp_ms }) = parse_sample(line) else {
+            continue;
+        };
         let counters = match name {
             "node_cpu_usage_seconds_total" | "node_memory_working_set_bytes" => {
                 reading.node.get_or_insert_default()
@@ -38,8 +40,8 @@ pub fn parse(text: &str) -> Reading {
             "container_cpu_usage_seconds_total"
             | "container_memory_working_set_bytes"
             | "container_start_time_seconds" => {
-                let label = |wanted: &str| {
-                    labels.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.clone())
+                let label = |key: &str| {
+                    labels.iter().find(|(name, _)| name == key).map(|(_, value)| value.clone())
                 };
                 let (Some(namespace), Some(pod), Some(container)) =
                     (label("namespace"), label("pod"), label("container"))
@@ -51,7 +53,8 @@ pub fn parse(text: &str) -> Reading {
             _ => continue,
         };
         if name.ends_with("cpu_usage_seconds_total") {
-            (counters.cpu_seconds, counters.at) = (value, at);
+            counters.cpu_seconds = value;
+            counters.timestamp_ms = timestamp_ms;
         } else if name.ends_with("working_set_bytes") {
             counters.memory_bytes = value;
         } else {
@@ -61,23 +64,29 @@ pub fn parse(text: &str) -> Reading {
     reading
 }
 
-type Sample<'a> = (&'a str, Vec<(String, String)>, f64, i64);
+struct Sample<'a> {
+    name: &'a str,
+    labels: Vec<(String, String)>,
+    value: f64,
+    /// 0 if the line has no timestamp.
+    timestamp_ms: i64,
+}
 
 /// Parses a sample line of the form `name{label="value",...} value milliseconds`.
-fn sample(line: &str) -> Option<Sample<'_>> {
+fn parse_sample(line: &str) -> Option<Sample<'_>> {
     let (name, rest) = line.split_at(line.find(['{', ' '])?);
     let (labels, rest) = match rest.strip_prefix('{') {
-        Some(rest) => labels(rest)?,
+        Some(rest) => parse_labels(rest)?,
         None => (Vec::new(), rest),
     };
     let mut numbers = rest.split_ascii_whitespace();
     let value: f64 = numbers.next()?.parse().ok().filter(|value: &f64| value.is_finite())?;
-    let at = numbers.next().map_or(Some(0), |at| at.parse().ok())?;
-    Some((name, labels, value, at))
+    let timestamp_ms = numbers.next().map_or(Some(0), |timestamp_ms| timestamp_ms.parse().ok())?;
+    Some(Sample { name, labels, value, timestamp_ms })
 }
 
 /// Parses labels up to the closing brace. Also returns the rest of the line.
-fn labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
+fn parse_labels(mut rest: &str) -> Option<(Vec<(String, String)>, &str)> {
     let mut labels = Vec::new();
     loop {
         rest = rest.trim_start_matches([',', ' ']);
@@ -137,18 +146,18 @@ mod tests {
             cpu_seconds: 12.5,
             memory_bytes: 4096.0,
             started_at: 0.0,
-            at: 1_700_000_000_000,
+            timestamp_ms: 1_700_000_000_000,
         };
         assert_eq!(reading.node, Some(node));
         assert_eq!(reading.containers.len(), 2);
         let key = |name: &str| ("n".to_owned(), "p".to_owned(), name.to_owned());
-        let wanted = Counters {
+        let expected = Counters {
             cpu_seconds: 0.15,
             memory_bytes: 100.0,
             started_at: 1.7e9,
-            at: 1_700_000_000_001,
+            timestamp_ms: 1_700_000_000_001,
         };
-        assert_eq!(reading.containers[&key("a")], wanted);
+        assert_eq!(reading.containers[&key("a")], expected);
         assert!(reading.containers.contains_key(&key("q\"\\")));
     }
 }

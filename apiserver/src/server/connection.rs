@@ -263,7 +263,7 @@ impl Session {
                 return reject(&status);
             }
         };
-        grpc::keep_credentials(&mut request, client);
+        grpc::attach_credentials(&mut request, client);
         let info = (!is_grpc || self.server.component.is_some())
             .then(|| RequestInfo::parse(request.method(), request.uri()));
         let ending = match &info {
