@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::{BaseContext, context},
-    model::{Condition, Pod},
+    model::{Condition, ConditionStatus, Pod, condition_type},
     run::{self, ignore_not_found},
 };
 
@@ -24,12 +24,19 @@ const STALE: SignedDuration = SignedDuration::from_mins(2);
 /// termination by the kubelet can be slow.
 const BY_NODE: &str = "TerminationByKubelet";
 
+/// Why a pod is disrupted, as its condition reports it.
+#[derive(Clone, Copy, Default)]
+pub struct Cause<'a> {
+    pub reason: &'a str,
+    pub message: &'a str,
+}
+
 /// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no
 /// condition to reset.
 fn stale_in(pod: &Pod, now: Timestamp) -> Option<Duration> {
     let marked = pod
-        .condition("DisruptionTarget")
-        .filter(|one| one.status == "True" && one.reason != BY_NODE)?;
+        .condition(condition_type::DISRUPTION_TARGET)
+        .filter(|one| one.status == ConditionStatus::True && one.reason != BY_NODE)?;
     let left = STALE - now.duration_since(marked.last_transition_time.unwrap_or_default());
     pod.is_active().then(|| Duration::try_from(left).unwrap_or_default())
 }
@@ -46,7 +53,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let Some(pod) = context.pods.get(&key.namespace, &key.name) else { return Ok(None) };
         match stale_in(&pod, Timestamp::now()) {
             Some(Duration::ZERO) => {
-                write(&context, &pod, Some(("False", "", "")), false).await.map(|()| None)
+                write(&context, &pod, Some((ConditionStatus::False, Cause::default())), false)
+                    .await
+                    .map(|()| None)
             }
             after => Ok(after),
         }
@@ -60,43 +69,40 @@ pub async fn mark(
     reason: &str,
     message: &str,
 ) -> Result<(), Error> {
-    write(context, pod, Some(("True", reason, message)), false).await
+    write(context, pod, Some((ConditionStatus::True, Cause { reason, message })), false).await
 }
 
 /// Sets a pod's phase to Failed when no kubelet is left to do so. This unblocks controllers that
-/// wait for the pod to terminate, such as the Job controller. `why` is the condition's reason and
-/// message. A terminal pod is left unchanged.
-pub async fn fail(
-    context: &BaseContext,
-    pod: &Pod,
-    why: Option<(&str, &str)>,
-) -> Result<(), Error> {
+/// wait for the pod to terminate, such as the Job controller. The condition is set only if there is
+/// a `cause`. A terminal pod is left unchanged.
+pub async fn fail(context: &BaseContext, pod: &Pod, cause: Option<Cause<'_>>) -> Result<(), Error> {
     if pod.has_ended() {
         return Ok(());
     }
-    write(context, pod, why.map(|(reason, message)| ("True", reason, message)), true).await
+    write(context, pod, cause.map(|cause| (ConditionStatus::True, cause)), true).await
 }
 
-/// Patches the pod's status. `condition` is status, reason and message; `failed` sets the Failed
+/// Patches the pod's status. `condition` is the new condition, if any; `failed` sets the Failed
 /// phase.
 async fn write(
     context: &BaseContext,
     pod: &Pod,
-    condition: Option<(&str, &str, &str)>,
+    condition: Option<(ConditionStatus, Cause<'_>)>,
     failed: bool,
 ) -> Result<(), Error> {
     let mut conditions: Vec<_> = pod.conditions().cloned().collect();
-    if let Some((status, reason, message)) = condition {
+    if let Some((status, Cause { reason, message })) = condition {
         Condition::set(
             &mut conditions,
-            "DisruptionTarget",
+            condition_type::DISRUPTION_TARGET,
             status,
             reason,
             message,
             Timestamp::now(),
         );
-        for condition in
-            conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionTarget")
+        for condition in conditions
+            .iter_mut()
+            .filter(|condition| condition.r#type == condition_type::DISRUPTION_TARGET)
         {
             condition.observed_generation = Some(pod.metadata.generation);
         }

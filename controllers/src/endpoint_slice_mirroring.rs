@@ -56,14 +56,23 @@ fn endpoint(address: &Value, ip: &str, ready: bool) -> Value {
     endpoint
 }
 
-/// IP address, target UID and hostname.
-type Identity<'a> = (&'a str, &'a str, &'a str);
+/// An address's deduplication key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct AddressKey<'a> {
+    ip: &'a str,
+    target_uid: &'a str,
+    hostname: &'a str,
+}
 
 /// The readiness of each address.
-type Addresses<'a> = BTreeMap<Identity<'a>, bool>;
+type Addresses<'a> = BTreeMap<AddressKey<'a>, bool>;
 
-/// A set of ports, and the addresses that serve them with their readiness.
-type Subset<'a> = (Vec<&'a Value>, Vec<(&'a Value, bool)>);
+/// A set of ports, and the addresses that serve them.
+struct Subset<'a> {
+    ports: Vec<&'a Value>,
+    /// Each address with its readiness, ready ones first.
+    addresses: Vec<(&'a Value, bool)>,
+}
 
 fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
@@ -72,7 +81,7 @@ fn text(value: &Value) -> &str {
 /// Repacks subsets as Kubernetes does: ports served by the same addresses are grouped, and an
 /// address listed as both ready and not ready counts as not ready.
 fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
-    let mut known: BTreeMap<Identity<'_>, &Value> = BTreeMap::new();
+    let mut known: BTreeMap<AddressKey<'_>, &Value> = BTreeMap::new();
     let mut offers: Vec<(Option<&Value>, Addresses<'_>)> = Vec::new();
     for subset in list(&endpoints.subsets) {
         let mut ports: Vec<Option<&Value>> = list(&subset["ports"]).map(Some).collect();
@@ -87,11 +96,11 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
             let ready = list(&subset["addresses"]).map(|address| (address, true));
             let unready = list(&subset["notReadyAddresses"]).map(|address| (address, false));
             for (address, ready) in ready.chain(unready) {
-                let key = (
-                    text(&address["ip"]),
-                    text(&address["targetRef"]["uid"]),
-                    text(&address["hostname"]),
-                );
+                let key = AddressKey {
+                    ip: text(&address["ip"]),
+                    target_uid: text(&address["targetRef"]["uid"]),
+                    hostname: text(&address["hostname"]),
+                };
                 known.entry(key).or_insert(address);
                 offers[at].1.entry(key).and_modify(|was| *was &= ready).or_insert(ready);
             }
@@ -105,7 +114,7 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
         let mut addresses: Vec<_> =
             addresses.into_iter().map(|(key, ready)| (known[&key], ready)).collect();
         addresses.sort_by_key(|(_, ready)| !ready);
-        (ports, addresses)
+        Subset { ports, addresses }
     });
     packed.collect()
 }
@@ -113,7 +122,7 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
 /// Converts an Endpoints object to groups of slice endpoints.
 pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
     let mut groups: BTreeMap<(String, String), Group> = BTreeMap::new();
-    for (ports, addresses) in packed(endpoints) {
+    for Subset { ports, addresses } in packed(endpoints) {
         let ports: Vec<Value> = ports
             .into_iter()
             .map(|port| {
@@ -146,7 +155,7 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
 fn skipped(endpoints: &Endpoints) -> usize {
     packed(endpoints)
         .iter()
-        .map(|(_, addresses)| addresses.len().saturating_sub(ADDRESSES_MAX))
+        .map(|subset| subset.addresses.len().saturating_sub(ADDRESSES_MAX))
         .sum()
 }
 

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     endpoint_slice::{
-        self, Service, TRIGGERED,
+        self, Service, ServiceType, TRIGGERED,
         endpoint::{self, address_type},
     },
     model::{Bare, Labels, Meta, Pod, objects},
@@ -61,9 +61,15 @@ fn address(service: &Service, pod: &Pod, ip: &str) -> Value {
     address
 }
 
-/// Returns a Service's desired subsets and whether they were truncated. `pods` are the pods in its
-/// namespace.
-pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
+pub struct DesiredSubsets {
+    pub subsets: Vec<Value>,
+    /// Whether addresses were dropped to stay within `ADDRESSES_MAX`.
+    pub truncated: bool,
+}
+
+/// Computes a Service's subsets. `pods` are the pods in its namespace.
+#[must_use]
+pub fn desired_subsets(service: &Service, pods: &[Arc<Pod>]) -> DesiredSubsets {
     let family = service.spec.ip_families.first().map_or("IPv4", String::as_str);
     let mut found: BTreeMap<String, (Vec<Value>, Subset)> = BTreeMap::new();
     let all = service.spec.publish_not_ready_addresses;
@@ -116,7 +122,7 @@ pub fn subsets(service: &Service, pods: &[Arc<Pod>]) -> (Vec<Value>, bool) {
         }
         subsets.push(whole);
     }
-    (subsets, truncated)
+    DesiredSubsets { subsets, truncated }
 }
 
 /// Sorts the lists and cuts them to `capacity` addresses in total. Returns their total before the
@@ -165,11 +171,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         )
         .map(|()| None);
     };
-    if service.spec.selector.is_empty() || service.spec.r#type == "ExternalName" {
+    if service.spec.selector.is_empty() || service.spec.r#type == ServiceType::ExternalName {
         return Ok(None);
     }
     let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
-    let (subsets, truncated) = subsets(&service, &pods);
+    let DesiredSubsets { subsets, truncated } = desired_subsets(&service, &pods);
     let mut labels = endpoint_slice::labels(&service);
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     if let Some(have) = &have {
@@ -292,8 +298,10 @@ mod tests {
 
     #[test]
     fn ready_and_unready_addresses_share_a_subset() {
-        let (found, truncated) =
-            subsets(&service(json!({})), &[pod(2, "True"), pod(1, "True"), pod(3, "False")]);
+        let DesiredSubsets { subsets: found, truncated } = desired_subsets(
+            &service(json!({})),
+            &[pod(2, "True"), pod(1, "True"), pod(3, "False")],
+        );
         let ips = |list: &str| {
             found[0][list]
                 .as_array()
@@ -311,13 +319,14 @@ mod tests {
             found[0]["addresses"][0]["targetRef"],
             json!({"kind": "Pod", "namespace": "n", "name": "p1", "uid": "u1"})
         );
-        assert!(subsets(&service(json!({})), &[]).0.is_empty());
+        assert!(desired_subsets(&service(json!({})), &[]).subsets.is_empty());
     }
 
     #[test]
     fn addresses_are_truncated_at_1000() {
         let pods: Vec<_> = (0..1001).map(|number| pod(number, "True")).collect();
-        let (found, truncated) = subsets(&service(json!({})), &pods);
+        let DesiredSubsets { subsets: found, truncated } =
+            desired_subsets(&service(json!({})), &pods);
         assert_eq!((found[0]["addresses"].as_array().unwrap().len(), truncated), (1000, true));
     }
 
@@ -340,7 +349,7 @@ mod tests {
                 }
             }
             let length = |list: &Value| list.as_array().map_or(0, Vec::len);
-            let (found, truncated) = subsets(&service, &pods);
+            let DesiredSubsets { subsets: found, truncated } = desired_subsets(&service, &pods);
             assert!(truncated);
             found
                 .iter()
@@ -355,7 +364,7 @@ mod tests {
 
     #[test]
     fn headless_service_without_ports_publishes_not_ready_addresses() {
-        let (found, _) = subsets(
+        let DesiredSubsets { subsets: found, .. } = desired_subsets(
             &service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})),
             &[pod(1, "False")],
         );

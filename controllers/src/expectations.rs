@@ -26,7 +26,12 @@ fn key_of(owner: &Meta) -> OwnerKey {
 
 /// The number of pods that each owner expects, and when the expectation expires.
 #[derive(Default)]
-pub struct Expectations(Mutex<HashMap<OwnerKey, (usize, Instant)>>);
+pub struct Expectations(Mutex<HashMap<OwnerKey, Expectation>>);
+
+struct Expectation {
+    count: usize,
+    expires_at: Instant,
+}
 
 /// A pod whose create request is in flight. Dropping it without [`Self::confirm`] withdraws the
 /// expectation.
@@ -53,22 +58,22 @@ impl Expectations {
     pub fn expect_create<'a>(&'a self, owner: &'a Meta) -> PendingCreate<'a> {
         let mut all = self.0.lock();
         let now = Instant::now();
-        all.retain(|_, (_, until)| now < *until);
-        let count = all.get(&key_of(owner)).map_or(0, |(count, _)| *count);
-        all.insert(key_of(owner), (count + 1, now + TIMEOUT));
+        all.retain(|_, expectation| now < expectation.expires_at);
+        let count = all.get(&key_of(owner)).map_or(0, |expectation| expectation.count);
+        all.insert(key_of(owner), Expectation { count: count + 1, expires_at: now + TIMEOUT });
         PendingCreate { expectations: self, owner }
     }
 
     /// Time until the owner's expectations expire; `None` if it has none. Call this before reading
     /// its pods from the cache.
     pub fn wait_of(&self, owner: &Meta) -> Option<Duration> {
-        let (_, until) = *self.0.lock().get(&key_of(owner))?;
-        until.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+        let expires_at = self.0.lock().get(&key_of(owner))?.expires_at;
+        expires_at.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
     }
 
     fn lower(&self, owner: &OwnerKey) {
         let mut all = self.0.lock();
-        let Some((count, _)) = all.get_mut(owner) else { return };
+        let Some(Expectation { count, .. }) = all.get_mut(owner) else { return };
         *count -= 1;
         if *count == 0 {
             all.remove(owner);

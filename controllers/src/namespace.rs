@@ -20,15 +20,16 @@ use crate::{
     conditional_write::write_status_returning,
     context::context,
     discovery::{self, Served},
-    model::{Bare, Condition, Meta, conditions, objects},
+    model::{Bare, Condition, ConditionStatus, Meta, conditions, objects},
     pagination,
     run::{self, Reconciled, ignore_not_found},
 };
 
 context!(Context reads namespaces);
 
-/// Minimum and maximum requeue delay for a namespace that is not empty yet.
-const REQUEUE_DELAY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(8));
+/// Bounds of the requeue delay for a namespace that is not empty yet.
+const REQUEUE_DELAY_MIN: Duration = Duration::from_millis(500);
+const REQUEUE_DELAY_MAX: Duration = Duration::from_secs(8);
 /// The finalizer that this controller removes.
 const FINALIZER: &str = "kubernetes";
 
@@ -84,29 +85,26 @@ impl Progress {
     }
 }
 
+const DISCOVERY_FAILURE: &str = "NamespaceDeletionDiscoveryFailure";
+const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
+const CONTENT_REMAINING: &str = "NamespaceContentRemaining";
+const FINALIZERS_REMAINING: &str = "NamespaceFinalizersRemaining";
+
 /// The condition types in order, each with its reason and message on success.
 const CONDITIONS: [(&str, &str, &str); 5] = [
-    (
-        "NamespaceDeletionDiscoveryFailure",
-        "ResourcesDiscovered",
-        "All resources successfully discovered",
-    ),
+    (DISCOVERY_FAILURE, "ResourcesDiscovered", "All resources successfully discovered"),
     (
         "NamespaceDeletionGroupVersionParsingFailure",
         "ParsedGroupVersions",
         "All legacy kube types successfully parsed",
     ),
     (
-        "NamespaceDeletionContentFailure",
+        CONTENT_FAILURE,
         "ContentDeleted",
         "All content successfully deleted, may be waiting on finalization",
     ),
-    ("NamespaceContentRemaining", "ContentRemoved", "All content successfully removed"),
-    (
-        "NamespaceFinalizersRemaining",
-        "ContentHasNoFinalizers",
-        "All content-preserving finalizers finished",
-    ),
+    (CONTENT_REMAINING, "ContentRemoved", "All content successfully removed"),
+    (FINALIZERS_REMAINING, "ContentHasNoFinalizers", "All content-preserving finalizers finished"),
 ];
 
 /// Computes the namespace's conditions from the deletion progress.
@@ -121,10 +119,8 @@ pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<
     let mut failures = progress.failures.clone();
     failures.sort();
     let bad = |kind: &str| match kind {
-        "NamespaceDeletionDiscoveryFailure" => {
-            progress.discovery.clone().map(|words| ("DiscoveryFailed", words))
-        }
-        "NamespaceDeletionContentFailure" if !failures.is_empty() => {
+        DISCOVERY_FAILURE => progress.discovery.clone().map(|words| ("DiscoveryFailed", words)),
+        CONTENT_FAILURE if !failures.is_empty() => {
             let words = format!(
                 "Failed to delete all resource types, {} remaining: {}",
                 failures.len(),
@@ -132,11 +128,11 @@ pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<
             );
             Some(("ContentDeletionFailed", words))
         }
-        "NamespaceContentRemaining" if !progress.remaining.is_empty() => Some((
+        CONTENT_REMAINING if !progress.remaining.is_empty() => Some((
             "SomeResourcesRemain",
             format!("Some resources are remaining: {}", joined(&progress.remaining, "has")),
         )),
-        "NamespaceFinalizersRemaining" if !progress.finalizers.is_empty() => {
+        FINALIZERS_REMAINING if !progress.finalizers.is_empty() => {
             let words = format!(
                 "Some content in the namespace has finalizers remaining: {}",
                 joined(&progress.finalizers, "in")
@@ -148,8 +144,10 @@ pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<
     let mut after = before.to_vec();
     for (kind, reason, message) in CONDITIONS {
         match bad(kind) {
-            Some((reason, words)) => Condition::set(&mut after, kind, "True", reason, words, now),
-            None => Condition::set(&mut after, kind, "False", reason, message, now),
+            Some((reason, words)) => {
+                Condition::set(&mut after, kind, ConditionStatus::True, reason, words, now)
+            }
+            None => Condition::set(&mut after, kind, ConditionStatus::False, reason, message, now),
         }
     }
     after
@@ -192,7 +190,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     if !namespace.waits_for_us() {
         return Ok(None);
     }
-    let (is_empty, progress) = empty_all(client, name).await;
+    let DeletionResult { is_empty, progress } = empty_all(client, name).await;
     let found = report(&conditions(&namespace.status), &progress, Timestamp::now());
     let written = write_status_returning::<Value>(
         &context,
@@ -216,14 +214,19 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     .map(|()| None)
 }
 
-/// Deletes a namespace's pods and, once they are gone, all other content. Returns whether the
-/// namespace is confirmed empty, and the progress to report.
-async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
+struct DeletionResult {
+    /// Whether the namespace is confirmed empty.
+    is_empty: bool,
+    progress: Progress,
+}
+
+/// Deletes a namespace's pods and, once they are gone, all other content.
+async fn empty_all(client: &Client, namespace: &str) -> DeletionResult {
     let mut progress = Progress::default();
     let pods = empty(client, PODS, true, namespace).await;
     if pods.as_ref().is_ok_and(|left| left.objects > 0) {
         // While pods remain, nothing else is deleted or reported.
-        return (false, progress);
+        return DeletionResult { is_empty: false, progress };
     }
     progress.note(PODS, pods);
     let mut kinds = discovery::built_in();
@@ -241,14 +244,14 @@ async fn empty_all(client: &Client, namespace: &str) -> (bool, Progress) {
     for (kind, left) in futures::future::join_all(works).await {
         progress.note(kind, left);
     }
-    (progress == Progress::default(), progress)
+    DeletionResult { is_empty: progress == Progress::default(), progress }
 }
 
 /// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely
 /// to disappear soon.
 fn requeue_delay(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
     let age = Duration::try_from(now.duration_since(deleted.unwrap_or(now))).unwrap_or_default();
-    (age / 10).clamp(REQUEUE_DELAY.0, REQUEUE_DELAY.1)
+    (age / 10).clamp(REQUEUE_DELAY_MIN, REQUEUE_DELAY_MAX)
 }
 
 /// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported.
@@ -515,7 +518,10 @@ mod tests {
         let mut progress = Progress::default();
         let at = Timestamp::UNIX_EPOCH;
         let well = report(&[], &progress, at);
-        assert!(well.iter().all(|condition| condition.status == "False") && well.len() == 5);
+        assert!(
+            well.iter().all(|condition| condition.status == ConditionStatus::False)
+                && well.len() == 5
+        );
         progress.remaining.insert("configmaps.".into(), 2);
         progress.finalizers.insert("example.com/hold".into(), 1);
         progress.failures = vec!["b".into(), "a".into()];

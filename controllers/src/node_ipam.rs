@@ -84,24 +84,33 @@ pub struct Masks {
     pub v6: u8,
 }
 
-/// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma. The error
-/// describes the expected format.
-pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, String> {
+/// An invalid `--cluster-cidr`.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterCidrError {
+    #[error(
+        "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or fd00:10:244::/56 that \
+         fits the node mask size (/{} for IPv4, /{} for IPv6), which may be at most {} bits longer \
+         than the CIDR's prefix",
+        masks.v4,
+        masks.v6,
+        SUBNET_BITS_MAX
+    )]
+    InvalidCidr { cidr: String, masks: Masks },
+    #[error("--cluster-cidr {0:?}: expected one CIDR, or one per IP family")]
+    NotOnePerFamily(String),
+}
+
+/// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma.
+pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, ClusterCidrError> {
     let one = |cidr: &str| {
-        Network::parse(cidr.trim(), masks).ok_or_else(|| {
-            format!(
-                "--cluster-cidr {cidr:?}: expected a CIDR such as 10.244.0.0/16 or \
-                 fd00:10:244::/56 that fits the node mask size (/{} for IPv4, /{} for IPv6), which \
-                 may be at most {SUBNET_BITS_MAX} bits longer than the CIDR's prefix",
-                masks.v4, masks.v6
-            )
-        })
+        Network::parse(cidr.trim(), masks)
+            .ok_or_else(|| ClusterCidrError::InvalidCidr { cidr: cidr.to_owned(), masks })
     };
     let networks = cidrs.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
     match networks.as_slice() {
         [_] => Ok(networks),
         [first, second] if first.whole.is_v6() != second.whole.is_v6() => Ok(networks),
-        _ => Err(format!("--cluster-cidr {cidrs:?}: expected one CIDR, or one per IP family")),
+        _ => Err(ClusterCidrError::NotOnePerFamily(cidrs.to_owned())),
     }
 }
 
@@ -301,7 +310,10 @@ mod tests {
     fn invalid_cluster_cidrs_are_rejected() {
         let refused = ["10.0.0.0/25", "fd00::/47", "", "10.0.0.0/16,", "10.0.0.0/16,10.1.0.0/16"];
         for cidrs in refused {
-            assert!(networks(cidrs, MASKS).unwrap_err().contains("--cluster-cidr"), "{cidrs}");
+            assert!(
+                networks(cidrs, MASKS).unwrap_err().to_string().contains("--cluster-cidr"),
+                "{cidrs}"
+            );
         }
         assert!(networks("fd00::/56,10.0.0.0/16", MASKS).is_ok());
     }

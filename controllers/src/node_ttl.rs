@@ -1,7 +1,7 @@
 //! The node TTL controller: annotates each node with how long its kubelet may cache objects, which
 //! grows with the cluster size.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use futures::future::BoxFuture;
 use kontiki_api::resources::NODES;
@@ -17,16 +17,30 @@ use crate::{
 context!(Context reads nodes);
 
 const TTL: &str = "node.alpha.kubernetes.io/ttl";
-/// Rows of (minimum node count, maximum node count, TTL in seconds). The ranges overlap so that the
-/// TTL does not flap at a boundary.
-const STEPS: [(usize, usize, u32); 5] =
-    [(0, 100, 0), (90, 500, 15), (450, 1000, 30), (900, 2000, 60), (1800, usize::MAX, 300)];
+/// A TTL and the cluster sizes to which it applies.
+struct TtlBoundary {
+    node_counts: RangeInclusive<usize>,
+    seconds: u32,
+}
+
+/// The ranges overlap so that the TTL does not flap at a boundary.
+static BOUNDARIES: [TtlBoundary; 5] = [
+    TtlBoundary { node_counts: 0..=100, seconds: 0 },
+    TtlBoundary { node_counts: 90..=500, seconds: 15 },
+    TtlBoundary { node_counts: 450..=1000, seconds: 30 },
+    TtlBoundary { node_counts: 900..=2000, seconds: 60 },
+    TtlBoundary { node_counts: 1800..=usize::MAX, seconds: 300 },
+];
 
 /// The TTL in seconds for a cluster of `nodes` nodes. `now` is the current TTL.
 pub fn seconds(now: Option<u32>, nodes: usize) -> u32 {
-    let fits = |(from, to, _): &&(usize, usize, u32)| (*from..=*to).contains(&nodes);
-    let kept = STEPS.iter().filter(fits).find(|(_, _, seconds)| now == Some(*seconds));
-    kept.or_else(|| STEPS.iter().find(fits)).map_or(0, |(_, _, seconds)| *seconds)
+    let applicable = || {
+        BOUNDARIES
+            .iter()
+            .filter(|boundary| boundary.node_counts.contains(&nodes))
+            .map(|boundary| boundary.seconds)
+    };
+    applicable().find(|seconds| now == Some(*seconds)).or_else(|| applicable().next()).unwrap_or(0)
 }
 
 /// Starts the controller.

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     context::BaseContext,
-    model::{Bare, Labels, Meta, Object, Pod},
+    model::{Bare, Labels, Meta, Object, Pod, PodPhase},
     run::{ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
@@ -323,10 +323,10 @@ pub async fn delete_all(
 pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
     use std::cmp::Reverse;
     pods.sort_by_cached_key(|pod| {
-        let phase = match pod.status.phase.as_str() {
-            "Pending" | "" => 0,
-            "Running" => 2,
-            _ => 1,
+        let phase = match pod.status.phase {
+            PodPhase::Pending | PodPhase::Unset => 0,
+            PodPhase::Unknown | PodPhase::Succeeded | PodPhase::Failed => 1,
+            PodPhase::Running => 2,
         };
         let cost = pod
             .metadata

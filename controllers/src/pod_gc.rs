@@ -28,6 +28,8 @@ const PERIOD: Duration = Duration::from_secs(20);
 const ENDED_MAX: usize = 12_500;
 /// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
+/// `status.reason` of a pod that its kubelet has evicted.
+const EVICTED: &str = "Evicted";
 
 /// Why a pod is collected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub fn plan(
     let surplus = ended.len().saturating_sub(ENDED_MAX);
     // Evicted pods first, then the oldest.
     ended.sort_by_key(|pod| {
-        (pod.status.reason != "Evicted", pod.metadata.creation_timestamp, pod.metadata.name.clone())
+        (pod.status.reason != EVICTED, pod.metadata.creation_timestamp, pod.metadata.name.clone())
     });
     plan.extend(ended.into_iter().take(surplus).map(|pod| (pod, Reason::Ended)));
     plan
@@ -154,7 +156,10 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
             disruption_target::fail(
                 context,
                 pod,
-                Some(("DeletionByPodGC", "PodGC: node no longer exists")),
+                Some(disruption_target::Cause {
+                    reason: "DeletionByPodGC",
+                    message: "PodGC: node no longer exists",
+                }),
             )
             .await?;
         }

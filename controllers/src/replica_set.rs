@@ -9,13 +9,14 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, ResourceKey};
 use kontiki_client::Patch;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::{BaseContext, context},
     indexers,
-    model::{Condition, Meta, Pod, Workload},
+    model::{Condition, ConditionStatus, Meta, Pod, Workload, WorkloadStatus, condition_type},
     pod_control::{
         self, BURST_MAX, Owner, claim, from_template, sort_for_deletion, template_labels,
     },
@@ -83,15 +84,20 @@ pub fn status(
         .filter_map(|pod| pod.available_in(seconds, now))
         .min()
         .map(Duration::from_secs);
-    let mut conditions = set.conditions();
+    let mut conditions = set.status.conditions.clone();
     match failure {
         // Keep the first error message. Each attempt names a different pod, so updating the message
         // would trigger another sync and bypass the backoff.
-        Some(_) if Condition::is_true(&conditions, "ReplicaFailure") => {}
-        Some((reason, message)) => {
-            Condition::set(&mut conditions, "ReplicaFailure", "True", reason, message, now)
-        }
-        None => conditions.retain(|condition| condition.r#type != "ReplicaFailure"),
+        Some(_) if Condition::is_true(&conditions, condition_type::REPLICA_FAILURE) => {}
+        Some((reason, message)) => Condition::set(
+            &mut conditions,
+            condition_type::REPLICA_FAILURE,
+            ConditionStatus::True,
+            reason,
+            message,
+            now,
+        ),
+        None => conditions.retain(|condition| condition.r#type != condition_type::REPLICA_FAILURE),
     }
     let counts = [
         active.iter().filter(fully).count(),
@@ -113,11 +119,8 @@ pub fn status(
 
 /// Whether the desired status differs from the set's current status.
 fn differs(set: &Workload, want: &Value) -> bool {
-    let names = COUNTS.into_iter().chain(["replicas", "observedGeneration"]);
-    let mut numbers = names.map(|name| set.count(name) != want[name].as_i64().unwrap_or(0));
-    numbers.any(|differs| differs)
-        || set.status[TERMINATING] != want[TERMINATING]
-        || set.conditions() != crate::model::conditions(want)
+    // A ReplicaSet's status has none of the fields that only Deployments use.
+    !WorkloadStatus::deserialize(want).is_ok_and(|want| want == set.status)
 }
 
 /// Starts the ReplicaSet controller.
@@ -183,8 +186,9 @@ async fn reconcile(
         let (mut status, again) =
             status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
         // Update only the counts, because this sync has not acted on the spec.
+        let current = json!(set.status);
         for kept in ["observedGeneration", "conditions"] {
-            status[kept] = set.status[kept].clone();
+            status[kept] = current[kept].clone();
         }
         return report(context, key, set, status, true)
             .await
@@ -200,7 +204,8 @@ async fn reconcile(
     let related = if has_surplus { related(set_cache, pod_cache, meta) } else { Vec::new() };
     let plan = plan(set, &own, &related);
     let pods: Vec<_> = (0..plan.create).map(|_| from_template(&set.spec.template, owner)).collect();
-    let created = match pod_control::create_all(context, pod_cache, owner, &pods).await.1 {
+    let (_, created) = pod_control::create_all(context, pod_cache, owner, &pods).await;
+    let created = match created {
         // A terminating namespace is not a ReplicaFailure.
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
@@ -230,7 +235,7 @@ async fn report(
     }
     let deferred = context
         .progress
-        .defer(&set.metadata.uid, &set.status, &status, set.spec.replicas)
+        .defer(&set.metadata.uid, &json!(set.status), &status, set.spec.replicas)
         .filter(|_| may_defer);
     if deferred.is_some() || !differs(set, &status) {
         return Ok(deferred);
@@ -353,8 +358,9 @@ mod tests {
     fn terminating_replicas_is_reported_even_when_zero() {
         let ending = [pod("a", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}))];
         let mut set = set(0);
-        (set.status, _) = status(&set, &ending, None, Timestamp::UNIX_EPOCH);
-        assert_eq!(set.status["terminatingReplicas"], 1);
+        set.status =
+            serde_json::from_value(status(&set, &ending, None, Timestamp::UNIX_EPOCH).0).unwrap();
+        assert_eq!(set.status.terminating_replicas, Some(1));
         let (gone, _) = status(&set, &[], None, Timestamp::UNIX_EPOCH);
         assert_eq!(
             gone["terminatingReplicas"], 0,
@@ -370,7 +376,7 @@ mod tests {
         let refused = |name: &str| {
             Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")))
         };
-        (set.status, _) = status(&set, &[], refused("rs-a"), now);
+        set.status = serde_json::from_value(status(&set, &[], refused("rs-a"), now).0).unwrap();
         let (again, _) = status(&set, &[], refused("rs-b"), now);
         assert!(
             !differs(&set, &again),
@@ -382,12 +388,14 @@ mod tests {
     #[test]
     fn replica_failure_condition_is_set_and_cleared() {
         let mut set = set(1);
-        set.status = json!({"conditions": [{"type": "Mine", "status": "True"}]});
+        set.status =
+            serde_json::from_value(json!({"conditions": [{"type": "Mine", "status": "True"}]}))
+                .unwrap();
         let now = Timestamp::UNIX_EPOCH;
         let (failed, _) =
             status(&set, &[], Some(("FailedCreate", "exceeded quota".to_owned())), now);
         assert_eq!(failed["conditions"][1]["reason"], "FailedCreate");
-        set.status = failed;
+        set.status = serde_json::from_value(failed).unwrap();
         let (well, _) = status(&set, &[], None, now);
         assert_eq!(
             well["conditions"],

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     indexers::owned,
-    model::{Meta, Pod},
+    model::{Bare, Meta, Pod},
     pod_control::Owner,
     run::{self, Reconciled, ignore_not_found, wait_for_cache},
 };
@@ -114,8 +114,7 @@ struct ClaimPlan {
 
 /// Whether a pod has terminated, or was deleted before being scheduled.
 fn is_over(pod: &Pod) -> bool {
-    matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
-        || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
+    pod.has_ended() || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
 }
 
 /// Plans the changes to a claim. `over` holds the UIDs of finished pods.
@@ -125,7 +124,7 @@ fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
     let users: Vec<User> = status
         .reserved_for
         .iter()
-        .filter(|user| user.resource != "pods" || !over.contains(&user.uid))
+        .filter(|user| user.resource != PODS.plural || !over.contains(&user.uid))
         .cloned()
         .collect();
     let changes = users.len() < status.reserved_for.len();
@@ -160,7 +159,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         .status
         .reserved_for
         .iter()
-        .filter(|user| user.resource == "pods")
+        .filter(|user| user.resource == PODS.plural)
         .map(|user| (&user.name, &user.uid, true));
     let mut over = BTreeSet::new();
     for (name, uid, is_user) in pods.chain(owner.map(|owner| (&owner.name, &owner.uid, false))) {
@@ -180,11 +179,11 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
         let patch =
             Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": status }));
-        let changed: Value = context
+        let changed: Bare = context
             .client()
             .patch(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), patch)
             .await?;
-        version = changed["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+        version = changed.metadata.resource_version;
     }
     if settled.is_unprotected {
         let finalizers: Vec<_> =

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     discovery,
-    model::{Meta, objects},
+    model::{Meta, objects, or_default},
     pagination,
     run::{self, Reconciled},
 };
@@ -60,8 +60,26 @@ const NAMED: [(&str, &str); 4] = [
 #[serde(default)]
 pub struct ResourceQuota {
     pub metadata: Meta,
-    pub spec: Value,
-    pub status: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub spec: QuotaSpec,
+    #[serde(deserialize_with = "or_default")]
+    pub status: QuotaStatus,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct QuotaSpec {
+    /// Quantities by resource name.
+    pub hard: Option<Value>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct QuotaStatus {
+    /// The limits that were in force at the last recount.
+    pub hard: Option<Value>,
+    /// Quantities by resource name.
+    pub used: Value,
 }
 
 objects!(ResourceQuota);
@@ -74,7 +92,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let queue = run::queue("resource_quota");
     let add = Arc::clone(&queue);
     context.quotas.on_change(move |change| match &change.new {
-        Some(quota) if quota.spec["hard"] != quota.status["hard"] => add.add(change.key.clone()),
+        Some(quota) if quota.spec.hard != quota.status.hard => add.add(change.key.clone()),
         Some(_) => add.add_after(change.key.clone(), RECOUNT_DELAY),
         None => {}
     });
@@ -100,7 +118,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         let quotas = context.quotas.in_namespace(namespace);
         let concerned = quotas
             .iter()
-            .filter(|quota| counted(&List::parse(quota.spec.get("hard"))).contains(&name));
+            .filter(|quota| counted(&List::parse(quota.spec.hard.as_ref())).contains(&name));
         concerned.for_each(|quota| queue.add_after(quota.metadata.key(), after));
     });
     let [of_any, of_pods, of_services] = [(); 3].map(|()| Arc::clone(&give_back));
@@ -282,10 +300,7 @@ mod tests {
         let context = Arc::clone(context);
         Box::pin(async move {
             let is_counted = || {
-                context
-                    .quotas
-                    .get("n", "q")
-                    .is_some_and(|quota| quota.status["used"]["pods"] == "1")
+                context.quotas.get("n", "q").is_some_and(|quota| quota.status.used["pods"] == "1")
             };
             run::wait_for_cache(is_counted).await;
             for key in [PODS, CONFIG_MAPS] {
@@ -317,7 +332,7 @@ mod tests {
                 context
                     .quotas
                     .get("n", "q")
-                    .is_some_and(|quota| quota.status["used"]["services.loadbalancers"] == "1")
+                    .is_some_and(|quota| quota.status.used["services.loadbalancers"] == "1")
             })
             .await;
             let patch = kontiki_client::Patch::Merge(json!({"spec": {"type": "ClusterIP"}}));

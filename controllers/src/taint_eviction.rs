@@ -26,10 +26,15 @@ use crate::{
 
 context!(Context reads nodes, pods);
 
-/// The UID of each pod that awaits eviction, and when its toleration period started. The start is
+/// A pod that awaits eviction, and when its toleration period started. The start is
 /// not taken from `timeAdded`: that timestamp may belong to a different taint, or predate a control
 /// plane outage during which no node could report its recovery.
-type Since = Arc<Mutex<HashMap<ObjectKey, (String, Instant)>>>;
+struct PendingEviction {
+    uid: String,
+    started_at: Instant,
+}
+
+type Since = Arc<Mutex<HashMap<ObjectKey, PendingEviction>>>;
 
 /// The time left until a pod is evicted, given that it has already spent `passed` under these
 /// taints. `None` if the pod tolerates them indefinitely.
@@ -101,7 +106,11 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             message,
         );
     };
-    let began = since.lock().get(&key).filter(|(uid, _)| *uid == meta.uid).map(|(_, at)| *at);
+    let began = since
+        .lock()
+        .get(&key)
+        .filter(|eviction| eviction.uid == meta.uid)
+        .map(|eviction| eviction.started_at);
     match left(
         &node.spec.taints,
         &pod.spec.tolerations,
@@ -128,7 +137,13 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             Ok(None)
         }
         Some(left) => {
-            since.lock().insert(key, (meta.uid.clone(), began.unwrap_or_else(Instant::now)));
+            since.lock().insert(
+                key,
+                PendingEviction {
+                    uid: meta.uid.clone(),
+                    started_at: began.unwrap_or_else(Instant::now),
+                },
+            );
             Ok(Some(left))
         }
     }

@@ -19,7 +19,7 @@ use super::{
     sync::{Failure, Observed, Proposal},
     usage::{self, Resource, Sample, Target, ceil, float},
 };
-use crate::discovery;
+use crate::{discovery, model::PodPhase};
 
 /// API path for metrics of Kubernetes objects.
 const CUSTOM: &str = "/apis/custom.metrics.k8s.io";
@@ -254,8 +254,11 @@ fn replicas_for_total(
     if seen.pods.is_empty() {
         return Err("no pods returned by selector while calculating replica count".to_owned());
     }
-    let ready =
-        seen.pods.iter().filter(|pod| pod.status.phase == "Running" && pod.is_ready()).count();
+    let ready = seen
+        .pods
+        .iter()
+        .filter(|pod| pod.status.phase == PodPhase::Running && pod.is_ready())
+        .count();
     Ok((ceil(ratio * float(usage::length(ready))), current))
 }
 

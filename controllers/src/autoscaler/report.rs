@@ -47,14 +47,7 @@ impl Report<'_> {
 
     /// Sets a condition; `holds` is its status.
     pub fn set(&mut self, kind: &str, holds: bool, reason: &str, message: String) {
-        Condition::set(
-            &mut self.conditions,
-            kind,
-            if holds { "True" } else { "False" },
-            reason,
-            message,
-            self.now,
-        );
+        Condition::set(&mut self.conditions, kind, holds.into(), reason, message, self.now);
     }
 
     /// Sets the AbleToScale and ScalingLimited conditions from a decision.

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::quantity::Quantity;
 
-use crate::model::{Pod, Resources};
+use crate::model::{ConditionStatus, Pod, PodPhase, Resources, condition_type};
 
 /// CPU initialization period: for this long after a pod starts, its samples may reflect startup
 /// load.
@@ -85,9 +85,9 @@ fn group<'a>(
     let mut groups = Groups::default();
     for pod in pods {
         let name = pod.metadata.name.as_str();
-        if pod.metadata.is_deleted() || pod.status.phase == "Failed" {
+        if pod.metadata.is_deleted() || pod.status.phase == PodPhase::Failed {
             groups.ignored.push(name);
-        } else if pod.status.phase == "Pending" {
+        } else if pod.status.phase == PodPhase::Pending {
             groups.unready.push(name);
         } else if let Some(sample) = samples.get(name) {
             if resource == "cpu" && is_unready(pod, sample, now) {
@@ -103,21 +103,22 @@ fn group<'a>(
 }
 
 fn is_unready(pod: &Pod, sample: &Sample, now: Timestamp) -> bool {
-    let (Some(ready), Some(start)) = (pod.condition("Ready"), pod.status.start_time) else {
+    let (Some(ready), Some(start)) = (pod.condition(condition_type::READY), pod.status.start_time)
+    else {
         return true;
     };
     let changed = ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH);
     if now.duration_since(start) < INITIALIZATION {
         // Discard a sample whose window began before the pod was ready.
-        return ready.status == "False" || sample.at.duration_since(changed) < sample.window;
+        return ready.status == ConditionStatus::False
+            || sample.at.duration_since(changed) < sample.window;
     }
-    ready.status == "False" && changed.duration_since(start) < INITIAL_READINESS
+    ready.status == ConditionStatus::False && changed.duration_since(start) < INITIAL_READINESS
 }
 
 /// A pod's request for a resource, in milli-units.
 fn request(pod: &Pod, resource: Resource<'_>) -> Result<i64, String> {
-    let beside =
-        pod.spec.init_containers.iter().filter(|container| container.restart_policy == "Always");
+    let beside = pod.spec.init_containers.iter().filter(|container| container.is_sidecar());
     let own = pod.spec.containers.iter().chain(beside);
     let named =
         own.filter(|container| resource.container.is_none_or(|name| container.name == name));

@@ -59,8 +59,7 @@ pub struct CronJobSpec {
     pub time_zone: Option<String>,
     /// How late a Job may start before its run counts as missed.
     pub starting_deadline_seconds: Option<i64>,
-    /// `Allow`, `Forbid` or `Replace`.
-    pub concurrency_policy: String,
+    pub concurrency_policy: ConcurrencyPolicy,
     /// Stops new Jobs from being created; running ones continue.
     pub suspend: bool,
     pub job_template: Value,
@@ -68,6 +67,16 @@ pub struct CronJobSpec {
     pub successful_jobs_history_limit: Option<i64>,
     /// Number of failed Jobs to keep.
     pub failed_jobs_history_limit: Option<i64>,
+}
+
+/// What happens when a Job is due while an earlier one is still active.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum ConcurrencyPolicy {
+    Forbid,
+    Replace,
+    #[default]
+    #[serde(other)]
+    Allow,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -126,8 +135,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     jobs.extend(unheard);
     let owner = Owner { key: CRON_JOBS, meta: &cron_job.metadata };
     let plan = plan::plan(&cron_job, &jobs, Timestamp::now());
-    for (type_, reason, message) in &plan.events {
-        owner.record_event(&context, *type_, reason, message.clone());
+    for event in &plan.events {
+        owner.record_event(&context, event.type_, event.reason, event.message.clone());
     }
     let mut status = plan.status;
     // A failure to prune the history must not block the next Job.

@@ -6,16 +6,26 @@ use jiff::{SignedDuration, Timestamp};
 use kontiki_api::cron::Schedule;
 use kontiki_client::events::EventType;
 
-use super::{CronJob, CronJobStatus};
-use crate::job::Job;
+use super::{ConcurrencyPolicy, CronJob, CronJobStatus};
+use crate::{job::Job, model::condition_type};
 
 /// Requeue slightly after the scheduled time, to tolerate clock skew.
 const MARGIN: Duration = Duration::from_millis(100);
 /// More missed starts than this produce a warning event.
 const MISSED_MAX: i64 = 100;
 
-/// An event's type, reason and message.
-pub type PlannedEvent = (EventType, &'static str, String);
+/// An event to record on the CronJob.
+#[derive(Clone, Debug, PartialEq)]
+pub struct PlannedEvent {
+    pub type_: EventType,
+    pub reason: &'static str,
+    pub message: String,
+}
+
+/// A schedule that never fires, such as February 31. The text is upstream's.
+#[derive(Debug, thiserror::Error)]
+#[error("time difference between two schedules is less than 1 second")]
+struct NeverFiresError;
 
 /// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,6 +43,12 @@ pub struct Plan {
     pub requeue_after: Option<Duration>,
 }
 
+impl Plan {
+    fn add_event(&mut self, type_: EventType, reason: &'static str, message: String) {
+        self.events.push(PlannedEvent { type_, reason, message });
+    }
+}
+
 /// The most recent due time, and the estimated number of starts missed since `earliest`.
 struct Due {
     earliest: Timestamp,
@@ -45,14 +61,14 @@ fn due(
     schedule: &Schedule,
     now: Timestamp,
     within_deadline: bool,
-) -> Result<Due, String> {
+) -> Result<Due, NeverFiresError> {
     let mut earliest =
         job.status.last_schedule_time.or(job.metadata.creation_timestamp).unwrap_or(now);
     if let Some(seconds) = job.spec.starting_deadline_seconds.filter(|_| within_deadline) {
         earliest = earliest.max(now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(now));
     }
     let Some(first) = schedule.next(earliest) else {
-        return Err("time difference between two schedules is less than 1 second".to_owned());
+        return Err(NeverFiresError);
     };
     if first > now {
         return Ok(Due { earliest, last: None, missed: 0 });
@@ -96,7 +112,7 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
         return plan;
     }
     let warn =
-        |plan: &mut Plan, reason, message| plan.events.push((EventType::Warning, reason, message));
+        |plan: &mut Plan, reason, message| plan.add_event(EventType::Warning, reason, message);
     let text = &job.spec.schedule;
     if let Some(zone) = &job.spec.time_zone
         && let Err(error) = Schedule::parse("@daily", Some(zone))
@@ -154,20 +170,20 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
     {
         return plan;
     }
-    match job.spec.concurrency_policy.as_str() {
-        "Forbid" if !plan.status.active.is_empty() => {
+    match job.spec.concurrency_policy {
+        ConcurrencyPolicy::Forbid if !plan.status.active.is_empty() => {
             let words = "Not starting job because prior execution is running and concurrency \
                          policy is Forbid"
                 .to_owned();
-            plan.events.push((EventType::Normal, "JobAlreadyActive", words));
+            plan.add_event(EventType::Normal, "JobAlreadyActive", words);
             return plan;
         }
-        "Replace" => {
+        ConcurrencyPolicy::Replace => {
             let active =
                 |job: &&Arc<Job>| plan.status.active.iter().any(|one| one.uid == job.metadata.uid);
             plan.replace = jobs.iter().filter(active).cloned().collect();
         }
-        _ => {}
+        ConcurrencyPolicy::Allow | ConcurrencyPolicy::Forbid => {}
     }
     plan.start = Some(at);
     plan
@@ -184,16 +200,16 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
                     "Saw a job that the controller did not create or forgot: {}",
                     meta.name
                 );
-                plan.events.push((EventType::Warning, "UnexpectedJob", words));
+                plan.add_event(EventType::Warning, "UnexpectedJob", words);
             }
             continue;
         };
         if listed {
             plan.status.active.retain(|active| active.uid != meta.uid);
             let words = format!("Saw completed job: {}, condition: {}", meta.name, end.r#type);
-            plan.events.push((EventType::Normal, "SawCompletedJob", words));
+            plan.add_event(EventType::Normal, "SawCompletedJob", words);
         }
-        if end.r#type == "Complete" {
+        if end.r#type == condition_type::COMPLETE {
             plan.status.last_successful_time =
                 plan.status.last_successful_time.max(job.status.completion_time);
         }
@@ -207,19 +223,19 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
         .collect();
     for active in missing {
         plan.status.active.retain(|one| one.uid != active.uid);
-        plan.events.push((
+        plan.add_event(
             EventType::Normal,
             "MissingJob",
             format!("Active job went missing: {}", active.name),
-        ));
+        );
     }
 }
 
 fn surplus(job: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
     let mut gone = Vec::new();
     for (kind, limit) in [
-        ("Complete", job.spec.successful_jobs_history_limit),
-        ("Failed", job.spec.failed_jobs_history_limit),
+        (condition_type::COMPLETE, job.spec.successful_jobs_history_limit),
+        (condition_type::FAILED, job.spec.failed_jobs_history_limit),
     ] {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
         let ended = |job: &&Arc<Job>| {

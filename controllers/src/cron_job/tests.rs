@@ -55,7 +55,7 @@ fn decide(
         |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
     let mut gone = names(&plan.replace);
     gone.extend(names(&plan.prune));
-    let received = plan.events.iter().map(|(_, reason, _)| *reason).collect();
+    let received = plan.events.iter().map(|event| event.reason).collect();
     (
         plan.start.map(|at| at.to_string()),
         received,

@@ -16,9 +16,10 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::resources::{DAEMON_SETS, PODS};
+use kontiki_backoff::Exponential;
 use kontiki_client::{Patch, events::EventType, reflector::ObjectKey};
 use parking_lot::Mutex;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
@@ -29,7 +30,7 @@ use self::{
 use crate::{
     context::context,
     indexers,
-    model::{Meta, Pod, Selector, objects},
+    model::{Meta, Pod, PodPhase, Selector, UpdateStrategy, is_zero, objects, or_default},
     node_lifecycle::Node,
     pod_control::{self, Owner, from_template},
     revisions::{self, REVISION_HASH},
@@ -38,8 +39,8 @@ use crate::{
 
 context!(Context reads daemon_sets, controller_revisions, nodes, pods);
 
-/// Initial and maximum backoff before a node's failed pod is replaced.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15 * 60));
+/// Backoff before a node's failed pod is replaced.
+const BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// Annotation in which the API server records the template's generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
 
@@ -48,7 +49,8 @@ const GENERATION: &str = "deprecated.daemonset.template.generation";
 pub struct DaemonSet {
     pub metadata: Meta,
     pub spec: DaemonSetSpec,
-    pub status: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub status: DaemonSetStatus,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -57,26 +59,57 @@ pub struct DaemonSetSpec {
     /// `None` selects no pods.
     pub selector: Option<Selector>,
     pub template: Value,
-    /// `RollingUpdate`, with its limits, or `OnDelete`.
-    pub update_strategy: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub update_strategy: UpdateStrategy,
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
     /// Number of old ControllerRevisions to keep; 10 by default.
     pub revision_history_limit: Option<i64>,
 }
 
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct DaemonSetStatus {
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub observed_generation: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub collision_count: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub current_number_scheduled: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub updated_number_scheduled: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub number_misscheduled: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub number_ready: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub number_available: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub number_unavailable: i64,
+    /// `None` until the status is first written.
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub desired_number_scheduled: Option<i64>,
+}
+
 objects!(DaemonSet);
 
 /// The count and time of the latest pod failures, by DaemonSet UID and node.
 #[derive(Default)]
-struct Failures(Mutex<HashMap<(String, String), (u32, Timestamp)>>);
+struct Failures(Mutex<HashMap<(String, String), NodeFailures>>);
+
+#[derive(Clone, Copy)]
+struct NodeFailures {
+    count: u32,
+    last_at: Timestamp,
+}
 
 impl Failures {
     /// The remaining backoff before the node's failed pod may be deleted.
     fn backoff(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
-        let (count, at) = *self.0.lock().get(&(uid.to_owned(), node.to_owned()))?;
-        let wait = BACKOFF.0.saturating_mul(1 << count.saturating_sub(1).min(20)).min(BACKOFF.1);
-        let left = SignedDuration::try_from(wait).ok()?.checked_sub(now.duration_since(at))?;
+        let NodeFailures { count, last_at } =
+            *self.0.lock().get(&(uid.to_owned(), node.to_owned()))?;
+        let wait = BACKOFF.delay_after(count);
+        let left = SignedDuration::try_from(wait).ok()?.checked_sub(now.duration_since(last_at))?;
         Duration::try_from(left).ok().filter(|left| !left.is_zero())
     }
 
@@ -84,10 +117,13 @@ impl Failures {
         let mut failures = self.0.lock();
         // Entries expire after twice the maximum backoff, which resets the count and bounds the
         // map.
-        let old = SignedDuration::try_from(BACKOFF.1 * 2).unwrap_or_default();
-        failures.retain(|_, (_, at)| now.duration_since(*at) < old);
-        let entry = failures.entry((uid.to_owned(), node.to_owned())).or_insert((0, now));
-        *entry = (entry.0.saturating_add(1), now);
+        let old = SignedDuration::try_from(BACKOFF.max * 2).unwrap_or_default();
+        failures.retain(|_, entry| now.duration_since(entry.last_at) < old);
+        let entry = failures
+            .entry((uid.to_owned(), node.to_owned()))
+            .or_insert(NodeFailures { count: 0, last_at: now });
+        entry.count = entry.count.saturating_add(1);
+        entry.last_at = now;
     }
 }
 
@@ -147,7 +183,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         return Ok(None);
     }
     let wait = context.expectations.wait_of(&set.metadata);
-    let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
+    let collisions = set.status.collision_count;
     let history = revisions::sync(
         &context,
         &context.controller_revisions,
@@ -164,7 +200,7 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let claim =
         pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
     let pods = by_node(pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?);
-    let placement = Placement::of(&set.spec.template);
+    let placement = Placement::from_template(&set.spec.template);
     let nodes = context
         .nodes
         .list()
@@ -180,21 +216,22 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         decide(&seen, &failures, now)
     };
     record_ended_pods(&context, owner, &plan);
-    for pod in plan.ended.iter().filter(|pod| pod.status.phase == "Failed") {
+    for pod in plan.ended.iter().filter(|pod| pod.status.phase == PodPhase::Failed) {
         failures.record_failure(uid, pod.target_node(), now);
     }
     let acted = act(&context, &set, owner, &plan, &hash).await;
     let pods = by_node(indexers::owned(&context.pods, &set.metadata));
     let (mut status, later) =
         status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
+    let current_status = json!(set.status);
     if wait.is_some() {
         // The counts are current, but this generation's spec has not been acted on.
-        status["observedGeneration"] = set.status["observedGeneration"].clone();
+        status["observedGeneration"] = current_status["observedGeneration"].clone();
     }
-    let desired = status["desiredNumberScheduled"].as_i64().unwrap_or(0);
+    let desired = seen.desired_count();
     let deferred =
-        context.progress.defer(uid, &set.status, &status, desired).filter(|_| acted.is_ok());
-    if deferred.is_none() && status::differs(&set.status, &status) {
+        context.progress.defer(uid, &current_status, &status, desired).filter(|_| acted.is_ok());
+    if deferred.is_none() && status::differs(&current_status, &status) {
         let meta = &set.metadata;
         let patch = json!({
             "metadata": { "uid": uid, "resourceVersion": meta.resource_version },
@@ -235,7 +272,7 @@ fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
     for pod in &plan.ended {
         let meta = &pod.metadata;
         let node = pod.target_node();
-        let (type_, reason, what, verb) = if pod.status.phase == "Failed" {
+        let (type_, reason, what, verb) = if pod.status.phase == PodPhase::Failed {
             (EventType::Warning, "FailedDaemonPod", "failed", "kill")
         } else {
             (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete")

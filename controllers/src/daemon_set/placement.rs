@@ -4,10 +4,12 @@ use kontiki_api::{
     node_selector::RequiredNodeAffinity,
     taint::{NO_EXECUTE, NO_SCHEDULE, Toleration, untolerated},
 };
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::{model::Meta, node_lifecycle::Node};
+use crate::{
+    model::{Meta, TemplateSpec},
+    node_lifecycle::Node,
+};
 
 /// The node constraints of a pod template.
 #[derive(Clone, Debug)]
@@ -45,17 +47,13 @@ pub struct Eligibility {
 
 impl Placement {
     /// Extracts a template's constraints and adds the default DaemonSet tolerations.
-    pub fn of(template: &Value) -> Self {
-        let spec = &template["spec"];
-        let mut tolerations =
-            Vec::<Toleration>::deserialize(&spec["tolerations"]).unwrap_or_default();
-        tolerations.extend(
-            tolerated(spec["hostNetwork"] == true)
-                .map(|(key, effect)| Toleration::exists(key, effect)),
-        );
-        let node_name =
-            spec["nodeName"].as_str().filter(|name| !name.is_empty()).map(str::to_owned);
-        Self { node_name, affinity: RequiredNodeAffinity::of(spec), tolerations }
+    pub fn from_template(template: &Value) -> Self {
+        let TemplateSpec { node_name, host_network, mut tolerations, .. } =
+            TemplateSpec::from_template(template);
+        tolerations
+            .extend(tolerated(host_network).map(|(key, effect)| Toleration::exists(key, effect)));
+        let node_name = node_name.filter(|name| !name.is_empty());
+        Self { node_name, affinity: RequiredNodeAffinity::of(&template["spec"]), tolerations }
     }
 
     /// Checks a node against the template's node name, affinity and tolerations.
@@ -78,7 +76,7 @@ impl Placement {
 /// Adds the default tolerations and pins the pod to `node`. It uses node affinity, so that the
 /// scheduler still binds the pod.
 pub fn pin_to_node(pod: &mut Value, node: &str) {
-    let host_network = pod["spec"]["hostNetwork"] == true;
+    let host_network = TemplateSpec::from_template(pod).host_network;
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
     for (key, effect) in tolerated(host_network) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
@@ -153,8 +151,8 @@ mod tests {
             ),
         ];
         for (spec, taints, (start, stay)) in cases {
-            let found =
-                Placement::of(&json!({ "spec": spec })).eligibility(&node("n", taints.clone()));
+            let found = Placement::from_template(&json!({ "spec": spec }))
+                .eligibility(&node("n", taints.clone()));
             assert_eq!(found, Eligibility { start, stay }, "{spec} {taints}");
         }
     }

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 
 use super::{DaemonSet, placement::Eligibility};
 use crate::{
-    model::{Pod, scaled_int_or_percent},
+    model::{Pod, PodPhase, Rounding, StrategyType},
     revisions::REVISION_HASH,
 };
 
@@ -18,7 +18,10 @@ use crate::{
 pub type ByNode = BTreeMap<String, Vec<Arc<Pod>>>;
 
 /// A node's new and old pod, if any.
-type Pair<'p> = (Option<&'p Arc<Pod>>, Option<&'p Arc<Pod>>);
+struct NodePods<'p> {
+    new: Option<&'p Arc<Pod>>,
+    old: Option<&'p Arc<Pod>>,
+}
 
 /// The actions of one sync.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -43,26 +46,26 @@ pub struct Observed<'a> {
 }
 
 impl Observed<'_> {
-    fn wanted(&self) -> i64 {
+    /// The number of nodes that should run a pod.
+    pub(super) fn desired_count(&self) -> i64 {
         i64::try_from(self.nodes.values().filter(|eligibility| eligibility.start).count())
             .unwrap_or(i64::MAX)
     }
 
-    /// Resolves `maxSurge` and `maxUnavailable` to pod counts.
-    fn bounds(&self) -> (i64, i64) {
-        let rolling = &self.set.spec.update_strategy["rollingUpdate"];
-        let wanted = self.wanted();
-        let surge = scaled_int_or_percent(&rolling["maxSurge"], wanted, true, 0);
-        let unavailable = scaled_int_or_percent(&rolling["maxUnavailable"], wanted, true, 1);
-        // If both are zero the rollout cannot progress, so allow one unavailable pod, unless no
-        // node is eligible.
-        (surge, if wanted > 0 && surge == 0 && unavailable == 0 { 1 } else { unavailable })
+    /// `maxUnavailable` as a pod count, for an update without surge.
+    fn max_unavailable(&self) -> i64 {
+        let desired = self.desired_count();
+        let unavailable =
+            self.set.spec.update_strategy.max_unavailable(desired, Rounding::Up).unwrap_or(1);
+        // If both limits are zero the rollout cannot progress, so allow one unavailable pod, unless
+        // no node is eligible.
+        if desired > 0 && unavailable == 0 { 1 } else { unavailable }
     }
 
     fn surges(&self) -> bool {
         let strategy = &self.set.spec.update_strategy;
-        strategy["type"] == "RollingUpdate"
-            && scaled_int_or_percent(&strategy["rollingUpdate"]["maxSurge"], 1, true, 0) > 0
+        strategy.r#type == StrategyType::RollingUpdate
+            && strategy.max_surge(1).is_some_and(|surge| surge > 0)
     }
 
     fn is_new(&self, pod: &Pod) -> bool {
@@ -74,10 +77,11 @@ impl Observed<'_> {
     }
 
     /// A node's non-terminating new and old pod; `None` if it has more than one of either.
-    fn pair<'p>(&self, pods: &'p [Arc<Pod>]) -> Option<Pair<'p>> {
+    fn pair<'p>(&self, pods: &'p [Arc<Pod>]) -> Option<NodePods<'p>> {
         let living = pods.iter().filter(|pod| !pod.metadata.is_deleted());
         let (new, old): (Vec<_>, Vec<_>) = living.partition(|pod| self.is_new(pod));
-        (new.len() <= 1 && old.len() <= 1).then(|| (new.first().copied(), old.first().copied()))
+        (new.len() <= 1 && old.len() <= 1)
+            .then(|| NodePods { new: new.first().copied(), old: old.first().copied() })
     }
 }
 
@@ -113,7 +117,7 @@ pub fn manage(
             if !pod.has_ended() {
                 return true;
             }
-            match backoff(node).filter(|_| pod.status.phase == "Failed") {
+            match backoff(node).filter(|_| pod.status.phase == PodPhase::Failed) {
                 Some(wait) => {
                     plan.requeue_after = crate::run::sooner(plan.requeue_after, Some(wait))
                 }
@@ -166,11 +170,16 @@ fn superfluous(seen: &Observed<'_>, living: Vec<Arc<Pod>>, now: Timestamp) -> Ve
 
 /// Replaces outdated pods within the limits of the update strategy.
 pub fn roll(seen: &Observed<'_>, now: Timestamp) -> Plan {
-    if seen.set.spec.update_strategy["type"] != "RollingUpdate" {
+    let strategy = &seen.set.spec.update_strategy;
+    if strategy.r#type != StrategyType::RollingUpdate {
         return Plan::default();
     }
-    let (surge, unavailable) = seen.bounds();
-    if surge == 0 { replace(seen, unavailable, now) } else { surge_over(seen, surge, now) }
+    let surge = strategy.max_surge(seen.desired_count()).unwrap_or(0);
+    if surge == 0 {
+        replace(seen, seen.max_unavailable(), now)
+    } else {
+        surge_over(seen, surge, now)
+    }
 }
 
 fn nodes_with_pods<'a>(
@@ -193,7 +202,7 @@ fn replace(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     let mut broken = Vec::new();
     let mut candidates = Vec::new();
     for (_, pods) in nodes_with_pods(seen) {
-        match seen.pair(pods) {
+        match seen.pair(pods).map(|pods| (pods.new, pods.old)) {
             Some((Some(new), None)) => missing += i64::from(!seen.is_available(new, now)),
             Some((None, Some(old))) if seen.is_available(old, now) => {
                 candidates.push(Arc::clone(old))
@@ -218,7 +227,7 @@ fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     let mut candidates = Vec::new();
     let mut unwanted = Vec::new();
     for (node, pods) in nodes_with_pods(seen) {
-        let Some((new, old)) = seen.pair(pods) else {
+        let Some(NodePods { new, old }) = seen.pair(pods) else {
             surging += 1;
             continue;
         };
@@ -240,7 +249,7 @@ fn surge_over(seen: &Observed<'_>, allowed: i64, now: Timestamp) -> Plan {
     }
     // Surge keeps full availability: delete pods on ineligible nodes only while more than the
     // desired number are available.
-    let spare = usize::try_from(available - seen.wanted()).unwrap_or(0);
+    let spare = usize::try_from(available - seen.desired_count()).unwrap_or(0);
     plan.delete.extend(unwanted.into_iter().take(spare));
     let room = usize::try_from(allowed - surging).unwrap_or(0);
     plan.create.extend(candidates.into_iter().take(room));

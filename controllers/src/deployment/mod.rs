@@ -59,7 +59,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let add = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let Some(pod) = change.new.as_ref().or(change.old.as_ref()) else { return };
-        let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == "ReplicaSet")
+        let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == REPLICA_SETS.kind)
         else {
             return;
         };
@@ -83,7 +83,7 @@ fn member(set: &Workload) -> ReplicaCounts {
     let most = set.metadata.annotation(MAXIMUM).parse().unwrap_or(0);
     ReplicaCounts {
         replicas: set.spec.replicas,
-        available: set.count("availableReplicas"),
+        available: set.status.available_replicas,
         max_replicas: most,
     }
 }

@@ -22,10 +22,10 @@ use jiff::Timestamp;
 use self::health::{Attempts, Failure};
 pub use self::{
     marks::next_mark,
-    settings::Settings,
+    settings::{ParsedSettings, Settings},
     sync::{reconcile, register},
 };
-use super::revision;
+use super::{revision, status::PROGRESS_DEADLINE_EXCEEDED};
 use crate::model::{Pod, Workload};
 
 /// The condition type and event reason that report an automatic rollback.
@@ -43,7 +43,7 @@ fn target(old: &[Arc<Workload>]) -> Option<&Arc<Workload>> {
 
 /// Whether a failure of the current revision would be rolled back at this moment.
 fn is_on_probation(deployment: &Workload, new: &Workload) -> bool {
-    let is_observed = deployment.count("observedGeneration") == deployment.metadata.generation;
+    let is_observed = deployment.status.observed_generation == deployment.metadata.generation;
     is_observed && !deployment.spec.paused && !marks::is_good(new) && !marks::is_reapplied(new)
 }
 
@@ -64,13 +64,14 @@ fn failure(
     }
     let name = format!("\"{}\"", new.metadata.name);
     let is_late = deployment
-        .conditions()
+        .status
+        .conditions
         .iter()
-        .any(|one| one.reason == "ProgressDeadlineExceeded" && one.message.contains(&name));
+        .any(|one| one.reason == PROGRESS_DEADLINE_EXCEEDED && one.message.contains(&name));
     let mut unready = pods.iter().filter(|pod| !pod.is_ready()).peekable();
     let is_node_loss = unready.peek().is_some() && unready.all(|pod| health::is_on_lost_node(pod));
     (is_late && !is_node_loss).then(|| Failure {
-        reason: "ProgressDeadlineExceeded".to_owned(),
+        reason: PROGRESS_DEADLINE_EXCEEDED.to_owned(),
         message: format!("replica set {name} missed its progress deadline"),
     })
 }
@@ -82,7 +83,7 @@ pub fn retained<'a>(
     new: Option<&Workload>,
     old: &'a [Arc<Workload>],
 ) -> Vec<&'a Arc<Workload>> {
-    if Settings::parse(&deployment.metadata).0.is_none() {
+    if Settings::parse(&deployment.metadata).settings.is_none() {
         return Vec::new();
     }
     let failed = old

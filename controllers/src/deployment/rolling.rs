@@ -3,7 +3,7 @@
 //! Invariant: no decision raises the number of pods above `replicas + maxSurge` or lowers the
 //! number of available pods below `replicas - maxUnavailable`.
 
-use crate::model::{WorkloadSpec, scaled_int_or_percent};
+use crate::model::{Rounding, StrategyType, WorkloadSpec};
 
 /// The limits of a rollout, as pod counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,17 +30,17 @@ pub struct ReplicaCounts {
 
 impl Bounds {
     /// Resolves a Deployment's strategy. Both rolling update limits default to 25%.
-    pub fn of(spec: &WorkloadSpec) -> Self {
+    pub fn from_spec(spec: &WorkloadSpec) -> Self {
         let replicas = spec.replicas;
-        if spec.strategy["type"] == "Recreate" {
+        if spec.strategy.r#type == StrategyType::Recreate {
             return Self { replicas, surge: 0, unavailable: 0 };
         }
-        let rolling = &spec.strategy["rollingUpdate"];
-        let quarter = |up: bool| if up { (replicas + 3) / 4 } else { replicas / 4 };
-        let surge = scaled_int_or_percent(&rolling["maxSurge"], replicas, true, quarter(true));
-        let unavailable =
-            scaled_int_or_percent(&rolling["maxUnavailable"], replicas, false, quarter(false))
-                .min(replicas);
+        let surge = spec.strategy.max_surge(replicas).unwrap_or((replicas + 3) / 4);
+        let unavailable = spec
+            .strategy
+            .max_unavailable(replicas, Rounding::Down)
+            .unwrap_or(replicas / 4)
+            .min(replicas);
         // If both were zero, the rollout could not progress.
         let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable };
         Self { replicas, surge, unavailable }
@@ -155,6 +155,7 @@ mod tests {
     use super::*;
 
     fn spec(replicas: i64, strategy: Value) -> WorkloadSpec {
+        let strategy = serde_json::from_value(strategy).unwrap();
         WorkloadSpec { replicas, strategy, ..WorkloadSpec::default() }
     }
 
@@ -174,7 +175,7 @@ mod tests {
         ];
         for (replicas, strategy, (surge, unavailable)) in cases {
             assert_eq!(
-                Bounds::of(&spec(replicas, strategy.clone())),
+                Bounds::from_spec(&spec(replicas, strategy.clone())),
                 Bounds { replicas, surge, unavailable },
                 "{strategy}"
             );

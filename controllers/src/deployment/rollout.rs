@@ -17,7 +17,7 @@ use crate::{
     conditional_write::write_status,
     deployment::Context,
     indexers,
-    model::Workload,
+    model::{StrategyType, Workload},
     pod_control::Owner,
     run::{ignore_not_found, wait_for_cache},
 };
@@ -61,7 +61,7 @@ pub async fn patch_set(
 
 impl Rollout<'_> {
     fn bounds(&self) -> Bounds {
-        Bounds::of(&self.deployment.spec)
+        Bounds::from_spec(&self.deployment.spec)
     }
 
     fn owner(&self) -> Owner<'_> {
@@ -79,7 +79,7 @@ impl Rollout<'_> {
         if self.deployment.spec.paused || self.is_scaled(bounds) {
             return self.scale_in_proportion(bounds).await;
         }
-        if self.deployment.spec.strategy["type"] == "Recreate" {
+        if self.deployment.spec.strategy.r#type == StrategyType::Recreate {
             return self.recreate().await;
         }
         self.ensure_new(bounds).await?;
@@ -108,7 +108,7 @@ impl Rollout<'_> {
     async fn scale_in_proportion(&mut self, bounds: Bounds) -> Result<(), Error> {
         let sets: Vec<_> = self.old.iter().chain(&self.new).cloned().collect();
         let active = sets.iter().filter(|set| set.spec.replicas > 0).count();
-        if active > 1 && self.deployment.spec.strategy["type"] == "Recreate" {
+        if active > 1 && self.deployment.spec.strategy.r#type == StrategyType::Recreate {
             return Ok(());
         }
         let newest = self.new.is_some().then(|| sets.len() - 1);
@@ -135,7 +135,7 @@ impl Rollout<'_> {
             indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended())
         };
         // A ReplicaSet's status may count pods that are not in the pod cache yet.
-        if shrunk || self.old.iter().any(|set| set.count("replicas") > 0 || alive(set)) {
+        if shrunk || self.old.iter().any(|set| set.status.replicas > 0 || alive(set)) {
             return Ok(());
         }
         self.ensure_new(bounds).await?;
@@ -199,7 +199,7 @@ impl Rollout<'_> {
         let meta = &self.deployment.metadata;
         let old: Vec<_> = self.old.iter().map(|set| member(set)).collect();
         let replicas = rolling::new_replicas(bounds, rolling::ReplicaCounts::default(), &old);
-        let collisions = self.deployment.count("collisionCount");
+        let collisions = self.deployment.status.collision_count;
         let hash = template::hash(&self.deployment.spec.template, collisions);
         let body = template::replica_set(
             self.deployment,
@@ -228,8 +228,14 @@ impl Rollout<'_> {
                     // Hash collision: increment `collisionCount`, so that the retry uses a
                     // different hash.
                     let want = json!({ "collisionCount": collisions + 1 });
-                    write_status(self.context, DEPLOYMENTS, meta, &self.deployment.status, &want)
-                        .await?;
+                    write_status(
+                        self.context,
+                        DEPLOYMENTS,
+                        meta,
+                        &json!(self.deployment.status),
+                        &want,
+                    )
+                    .await?;
                 }
                 // Retry in either case; without a collision, the cache is merely stale.
                 Err(error)
@@ -250,7 +256,7 @@ impl Rollout<'_> {
                             self.context,
                             DEPLOYMENTS,
                             meta,
-                            &self.deployment.status,
+                            &json!(self.deployment.status),
                             &want,
                         )
                         .await?;
@@ -319,7 +325,7 @@ impl Rollout<'_> {
             self.context,
             DEPLOYMENTS,
             &self.deployment.metadata,
-            &self.deployment.status,
+            &json!(self.deployment.status),
             &status,
         )
         .await?;
@@ -329,8 +335,9 @@ impl Rollout<'_> {
     /// Records on each ReplicaSet whether it is a rollback target, if the Deployment has automatic
     /// rollback.
     pub async fn record_health(&mut self) -> Result<(), Error> {
-        let (settings, errors) = rollback::Settings::parse(&self.deployment.metadata);
-        if self.deployment.count("observedGeneration") != self.deployment.metadata.generation {
+        let rollback::ParsedSettings { settings, errors } =
+            rollback::Settings::parse(&self.deployment.metadata);
+        if self.deployment.status.observed_generation != self.deployment.metadata.generation {
             errors.into_iter().for_each(|error| {
                 self.owner().record_event(
                     self.context,
@@ -379,7 +386,7 @@ impl Rollout<'_> {
             return Ok(());
         }
         let empty = |set: &&Arc<Workload>| {
-            set.spec.replicas == 0 && set.count("replicas") == 0 && !set.metadata.is_deleted()
+            set.spec.replicas == 0 && set.status.replicas == 0 && !set.metadata.is_deleted()
         };
         let mut old: Vec<_> = self.old.iter().filter(empty).collect();
         let retained = rollback::retained(self.deployment, self.new.as_deref(), &self.old);

@@ -6,17 +6,22 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{rollback, rolling::Bounds};
-use crate::model::{Condition, Workload, second};
+use crate::model::{Condition, ConditionStatus, Workload, WorkloadStatus, condition_type, second};
 
 /// Condition and event reason for a failure to create the new ReplicaSet.
 pub const CREATE_ERROR: &str = "ReplicaSetCreateError";
+
+// Reasons of the Progressing condition that affect the next sync.
+pub(super) const PROGRESS_DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
+const DEPLOYMENT_PAUSED: &str = "DeploymentPaused";
+const NEW_REPLICA_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 
 /// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which
 /// refreshes `lastUpdateTime`.
 fn dated(
     before: &[Condition],
     kind: &str,
-    status: &str,
+    status: ConditionStatus,
     reason: &str,
     message: String,
     now: Timestamp,
@@ -32,7 +37,7 @@ fn dated(
     let since = old.filter(|old| old.status == status).map_or(now, |old| old.last_transition_time);
     Condition {
         r#type: kind.to_owned(),
-        status: status.to_owned(),
+        status,
         reason: reason.to_owned(),
         message,
         last_transition_time: since,
@@ -49,20 +54,21 @@ pub fn build(
     bounds: Bounds,
     now: Timestamp,
 ) -> (Value, Option<Duration>) {
-    let sum = |name: &str| sets.iter().map(|set| set.count(name)).sum::<i64>();
-    let replicas = sum("replicas");
-    let ready = sum("readyReplicas");
-    let available = sum("availableReplicas");
+    let sum =
+        |count: fn(&WorkloadStatus) -> i64| sets.iter().map(|set| count(&set.status)).sum::<i64>();
+    let replicas = sum(|status| status.replicas);
+    let ready = sum(|status| status.ready_replicas);
+    let available = sum(|status| status.available_replicas);
     let wanted: i64 = sets.iter().map(|set| set.spec.replicas).sum();
-    let updated = new.map_or(0, |new| new.count("replicas"));
+    let updated = new.map_or(0, |new| new.status.replicas);
     let optional = |count: i64| if count > 0 { json!(count) } else { Value::Null };
-    let before = deployment.conditions();
+    let before = &deployment.status.conditions;
     let least = bounds.replicas - bounds.unavailable;
     let mut found = vec![if available >= least {
         dated(
-            &before,
-            "Available",
-            "True",
+            before,
+            condition_type::AVAILABLE,
+            ConditionStatus::True,
             "MinimumReplicasAvailable",
             "Deployment has minimum availability.".into(),
             now,
@@ -70,35 +76,45 @@ pub fn build(
         )
     } else {
         let message = "Deployment does not have minimum availability.".into();
-        dated(&before, "Available", "False", "MinimumReplicasUnavailable", message, now, false)
+        dated(
+            before,
+            condition_type::AVAILABLE,
+            ConditionStatus::False,
+            "MinimumReplicasUnavailable",
+            message,
+            now,
+            false,
+        )
     }];
-    let was = |name: &str| deployment.status[name].as_i64().unwrap_or(0);
-    let progressed = updated > was("updatedReplicas")
-        || replicas - updated < was("replicas") - was("updatedReplicas")
-        || ready > was("readyReplicas")
-        || available > was("availableReplicas");
+    let previous = &deployment.status;
+    let progressed = updated > previous.updated_replicas
+        || replicas - updated < previous.replicas - previous.updated_replicas
+        || ready > previous.ready_replicas
+        || available > previous.available_replicas;
     let complete =
         updated == bounds.replicas && replicas == bounds.replicas && available == bounds.replicas;
-    let (progress, again) = progress(deployment, new, &before, complete, progressed, now);
+    let (progress, again) = progress(deployment, new, before, complete, progressed, now);
     found.extend(progress);
     // Propagate a ReplicaSet's ReplicaFailure condition, which explains the missing pods.
     let failing = new.into_iter().chain(sets.iter().copied()).find_map(|set| {
-        set.conditions()
-            .into_iter()
-            .find(|condition| condition.r#type == "ReplicaFailure" && condition.status == "True")
+        set.status.conditions.iter().find(|condition| {
+            condition.r#type == condition_type::REPLICA_FAILURE
+                && condition.status == ConditionStatus::True
+        })
     });
     if let Some(failing) = failing {
         found.push(dated(
-            &before,
-            "ReplicaFailure",
-            "True",
+            before,
+            condition_type::REPLICA_FAILURE,
+            ConditionStatus::True,
             &failing.reason,
-            failing.message,
+            failing.message.clone(),
             now,
             false,
         ));
     }
-    let own = ["Available", "Progressing", "ReplicaFailure"];
+    let own =
+        [condition_type::AVAILABLE, condition_type::PROGRESSING, condition_type::REPLICA_FAILURE];
     let others = before.iter().filter(|condition| !own.contains(&condition.r#type.as_str()));
     let over = new.is_some_and(|new| rollback::is_superseded(new, sets, complete));
     found.extend(
@@ -111,7 +127,7 @@ pub fn build(
         "readyReplicas": optional(ready),
         "availableReplicas": optional(available),
         "unavailableReplicas": optional((wanted - available).max(0)),
-        "terminatingReplicas": sum("terminatingReplicas"),
+        "terminatingReplicas": sum(|status| status.terminating_replicas.unwrap_or(0)),
         "conditions": found,
     });
     (status, again)
@@ -132,39 +148,47 @@ fn progress(
     else {
         return (None, None);
     };
-    let old = before.iter().find(|condition| condition.r#type == "Progressing");
+    let old = before.iter().find(|condition| condition.r#type == condition_type::PROGRESSING);
     let what = new.map_or_else(
         || format!("Deployment \"{}\"", deployment.metadata.name),
         |new| format!("ReplicaSet \"{}\"", new.metadata.name),
     );
     let make = |status, reason, message, moved| {
-        Some(dated(before, "Progressing", status, reason, message, now, moved))
+        Some(dated(before, condition_type::PROGRESSING, status, reason, message, now, moved))
     };
     if deployment.spec.paused {
         // Pausing does not clear an exceeded deadline.
-        if old.is_some_and(|old| old.reason == "ProgressDeadlineExceeded") {
+        if old.is_some_and(|old| old.reason == PROGRESS_DEADLINE_EXCEEDED) {
             return (old.cloned(), None);
         }
-        return (make("Unknown", "DeploymentPaused", "Deployment is paused".into(), false), None);
+        return (
+            make(ConditionStatus::Unknown, DEPLOYMENT_PAUSED, "Deployment is paused".into(), false),
+            None,
+        );
     }
     if complete {
         return (
             make(
-                "True",
-                "NewReplicaSetAvailable",
+                ConditionStatus::True,
+                NEW_REPLICA_SET_AVAILABLE,
                 format!("{what} has successfully progressed."),
                 false,
             ),
             None,
         );
     }
-    if old.is_some_and(|old| old.reason == "DeploymentPaused") {
+    if old.is_some_and(|old| old.reason == DEPLOYMENT_PAUSED) {
         return (
-            make("Unknown", "DeploymentResumed", "Deployment is resumed".into(), false),
+            make(
+                ConditionStatus::Unknown,
+                "DeploymentResumed",
+                "Deployment is resumed".into(),
+                false,
+            ),
             within(deadline),
         );
     }
-    let done = old.is_some_and(|old| old.reason == "NewReplicaSetAvailable");
+    let done = old.is_some_and(|old| old.reason == NEW_REPLICA_SET_AVAILABLE);
     let name = &new.map_or(&deployment.metadata, |new| &new.metadata).name;
     let same_rollout = old.is_some_and(|old| old.message.contains(&format!("\"{name}\"")));
     // A condition about another ReplicaSet, or about a failed creation, does not apply to this
@@ -189,11 +213,16 @@ fn progress(
             ),
             None => ("ReplicaSetUpdated", format!("{what} is progressing.")),
         };
-        return (make("True", reason, words, true), within(deadline));
+        return (make(ConditionStatus::True, reason, words, true), within(deadline));
     }
     if progressed {
         return (
-            make("True", "ReplicaSetUpdated", format!("{what} is progressing."), true),
+            make(
+                ConditionStatus::True,
+                "ReplicaSetUpdated",
+                format!("{what} is progressing."),
+                true,
+            ),
             within(deadline),
         );
     }
@@ -202,8 +231,8 @@ fn progress(
     if left <= 0 {
         return (
             make(
-                "False",
-                "ProgressDeadlineExceeded",
+                ConditionStatus::False,
+                PROGRESS_DEADLINE_EXCEEDED,
                 format!("{what} has timed out progressing."),
                 false,
             ),
@@ -217,12 +246,20 @@ fn progress(
 /// `set`, or there is no progress deadline.
 pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp) -> Option<Value> {
     deployment.spec.progress_deadline_seconds?;
-    let mut conditions = deployment.conditions();
+    let mut conditions = deployment.status.conditions.clone();
     let known = conditions
         .iter()
         .any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
-    let progressing = dated(&conditions, "Progressing", "False", CREATE_ERROR, message, now, false);
-    conditions.retain(|condition| condition.r#type != "Progressing");
+    let progressing = dated(
+        &conditions,
+        condition_type::PROGRESSING,
+        ConditionStatus::False,
+        CREATE_ERROR,
+        message,
+        now,
+        false,
+    );
+    conditions.retain(|condition| condition.r#type != condition_type::PROGRESSING);
     conditions.push(progressing);
     (!known).then(|| json!({ "conditions": conditions }))
 }
@@ -288,11 +325,11 @@ mod tests {
     #[test]
     fn recreate_deployment_is_available_only_with_all_replicas() {
         let mut deployment = deployment(Value::Null);
-        deployment.spec.strategy = json!({"type": "Recreate"});
+        deployment.spec.strategy = serde_json::from_value(json!({"type": "Recreate"})).unwrap();
         for (available, wanted) in [(0, "False"), (2, "False"), (3, "True")] {
             let new = set(3, available);
             let (status, _) =
-                build(&deployment, Some(&new), &[&new], Bounds::of(&deployment.spec), at(0));
+                build(&deployment, Some(&new), &[&new], Bounds::from_spec(&deployment.spec), at(0));
             assert_eq!(status["conditions"][0]["status"], wanted, "{available} of 3");
         }
     }
@@ -331,12 +368,13 @@ mod tests {
     #[test]
     fn replica_failure_condition_is_propagated() {
         let mut new = set(0, 0);
-        new.status["conditions"] = json!([{
+        new.status.conditions = serde_json::from_value(json!([{
             "type": "ReplicaFailure",
             "status": "True",
             "reason": "FailedCreate",
             "message": "quota",
-        }]);
+        }]))
+        .unwrap();
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         assert_eq!(
             (&status["conditions"][2]["type"], &status["conditions"][2]["message"]),
@@ -374,8 +412,9 @@ mod tests {
         let words = |why: &str| format!("Failed to create new replica set \"web-x\": {why}");
         let mut deployment =
             deployment(json!({"conditions": [{"type": "Available", "status": "True"}]}));
-        deployment.status = refused(&deployment, "web-x", words("exceeded quota"), at(0)).unwrap();
-        let conditions = deployment.conditions();
+        let patch = refused(&deployment, "web-x", words("exceeded quota"), at(0)).unwrap();
+        deployment.status = serde_json::from_value(patch).unwrap();
+        let conditions = &deployment.status.conditions;
         let found: Vec<_> = conditions
             .iter()
             .map(|one| (one.r#type.as_str(), one.status.as_str(), one.reason.as_str()))

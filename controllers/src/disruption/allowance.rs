@@ -5,9 +5,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Map, Value, json};
 
-use super::{BudgetSpec, PodDisruptionBudget, workloads::Size};
+use super::{
+    BudgetSpec, BudgetStatus, PodDisruptionBudget,
+    workloads::{ScaleError, Size},
+};
 use crate::{
-    model::{Condition, Pod, conditions, scaled_int_or_percent},
+    model::{Condition, ConditionStatus, IntOrString, Pod, Rounding, condition_type},
     run,
 };
 
@@ -29,8 +32,8 @@ pub fn wanted(
     spec: &BudgetSpec,
     pods: &[Arc<Pod>],
     scale: &dyn Fn(&Pod) -> Size,
-) -> Result<DesiredCounts, String> {
-    if let Some(healthy) = spec.min_available.as_i64() {
+) -> Result<DesiredCounts, ScaleError> {
+    if let Some(IntOrString::Int(healthy)) = spec.min_available {
         return Ok(DesiredCounts {
             expected: i64::try_from(pods.len()).unwrap_or(i64::MAX),
             healthy,
@@ -42,31 +45,36 @@ pub fn wanted(
     }
     let mut scales = BTreeMap::new();
     for pod in pods {
-        scales.extend(scale(pod)?);
+        scales.extend(scale(pod)?.map(|workload| (workload.uid, workload.replicas)));
     }
     let expected: i64 = scales.values().sum();
-    let healthy = if spec.max_unavailable.is_null() {
-        scaled_int_or_percent(&spec.min_available, expected, true, 0)
-    } else {
-        (expected - scaled_int_or_percent(&spec.max_unavailable, expected, true, 0)).max(0)
+    let resolve = |limit: &IntOrString| limit.scaled_value(expected, Rounding::Up).unwrap_or(0);
+    let healthy = match &spec.max_unavailable {
+        Some(max_unavailable) => (expected - resolve(max_unavailable)).max(0),
+        None => spec.min_available.as_ref().map_or(0, resolve),
     };
     Ok(DesiredCounts { expected, healthy })
 }
 
-/// Splits `status.disruptedPods`. Returns the evictions still pending, the pods whose eviction
-/// timed out, and the requeue delay.
-pub fn granted(
-    status: &Value,
+/// The entries of `status.disruptedPods` whose pods are not terminating yet.
+pub struct DisruptedPods {
+    /// When each pending eviction was granted, by pod name.
+    pub pending: BTreeMap<String, Timestamp>,
+    /// Pods that were not deleted in time.
+    pub timed_out: Vec<Arc<Pod>>,
+    /// The time until the next pending eviction times out.
+    pub requeue_after: Option<Duration>,
+}
+
+pub fn classify_disrupted_pods(
+    status: &BudgetStatus,
     pods: &[Arc<Pod>],
     now: Timestamp,
-) -> (BTreeMap<String, Timestamp>, Vec<Arc<Pod>>, Option<Duration>) {
-    let mut kept = BTreeMap::new();
-    let mut late = Vec::new();
-    let mut again = None;
-    let listed = status["disruptedPods"].as_object().into_iter().flatten();
-    for (name, at) in
-        listed.filter_map(|(name, at)| Some((name, at.as_str()?.parse::<Timestamp>().ok()?)))
-    {
+) -> DisruptedPods {
+    let mut pending = BTreeMap::new();
+    let mut timed_out = Vec::new();
+    let mut requeue_after = None;
+    for (name, at) in status.disrupted_pods.iter().filter_map(|(name, at)| Some((name, (*at)?))) {
         let Some(pod) =
             pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted())
         else {
@@ -75,13 +83,13 @@ pub fn granted(
         let left = EVICTION_DEADLINE - now.duration_since(at);
         match Duration::try_from(left) {
             Ok(left) if !left.is_zero() => {
-                kept.insert(name.clone(), at);
-                again = run::sooner(again, Some(left));
+                pending.insert(name.clone(), at);
+                requeue_after = run::sooner(requeue_after, Some(left));
             }
-            _ => late.push(Arc::clone(pod)),
+            _ => timed_out.push(Arc::clone(pod)),
         }
     }
-    (kept, late, again)
+    DisruptedPods { pending, timed_out, requeue_after }
 }
 
 /// Computes a PDB's status from the pods that it selects.
@@ -97,14 +105,17 @@ pub fn status(
     };
     let current = i64::try_from(pods.iter().filter(healthy).count()).unwrap_or(i64::MAX);
     let allowed = if wanted.expected > 0 { (current - wanted.healthy).max(0) } else { 0 };
-    let mut found = conditions(&budget.status);
-    let (value, reason) =
-        if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    Condition::set(&mut found, "DisruptionAllowed", value, reason, "", now);
+    let mut found = budget.status.conditions.clone();
+    let (value, reason) = if allowed > 0 {
+        (ConditionStatus::True, "SufficientPods")
+    } else {
+        (ConditionStatus::False, "InsufficientPods")
+    };
+    Condition::set(&mut found, condition_type::DISRUPTION_ALLOWED, value, reason, "", now);
     observe(&mut found, budget.metadata.generation);
-    let before = budget.status["disruptedPods"].as_object().into_iter().flatten();
+
     let mut disrupted: Map<String, Value> =
-        before.map(|(name, _)| (name.clone(), Value::Null)).collect();
+        budget.status.disrupted_pods.keys().map(|name| (name.clone(), Value::Null)).collect();
     disrupted.extend(granted.iter().map(|(name, at)| (name.clone(), json!(at))));
     json!({
         "observedGeneration": budget.metadata.generation,
@@ -119,6 +130,8 @@ pub fn status(
 
 /// Sets `observedGeneration` on the DisruptionAllowed condition.
 pub fn observe(conditions: &mut [Condition], generation: i64) {
-    let own = conditions.iter_mut().filter(|condition| condition.r#type == "DisruptionAllowed");
+    let own = conditions
+        .iter_mut()
+        .filter(|condition| condition.r#type == condition_type::DISRUPTION_ALLOWED);
     own.for_each(|condition| condition.observed_generation = Some(generation));
 }

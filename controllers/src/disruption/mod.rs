@@ -14,20 +14,24 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{POD_DISRUPTION_BUDGETS, PODS};
 use kontiki_client::{events::EventType, reflector::ObjectKey};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    allowance::{granted, observe, status, wanted},
+    allowance::{DisruptedPods, classify_disrupted_pods, observe, status, wanted},
     workloads::{other_sizes, size},
 };
 use crate::{
     conditional_write::write_status,
     context::context,
-    model::{Condition, Meta, Pod, Selector, conditions, objects},
+    model::{
+        Condition, ConditionStatus, IntOrString, Meta, Object, Pod, Selector, condition_type,
+        is_zero, objects, or_default, skip_malformed,
+    },
     pod_control::reference,
     run::{self, Reconciled},
+    shared_informer::SharedInformer,
 };
 
 context!(Context reads budgets, deployments, replica_sets, replication_controllers, stateful_sets, pods);
@@ -40,18 +44,40 @@ const SIZE_RETRY: Duration = Duration::from_secs(60);
 pub struct PodDisruptionBudget {
     pub metadata: Meta,
     pub spec: BudgetSpec,
-    pub status: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub status: BudgetStatus,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct BudgetSpec {
-    /// An integer or a percentage; null if unset.
-    pub min_available: Value,
-    /// An integer or a percentage; null if unset.
-    pub max_unavailable: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub min_available: Option<IntOrString>,
+    #[serde(deserialize_with = "or_default")]
+    pub max_unavailable: Option<IntOrString>,
     /// `None` selects no pods.
     pub selector: Option<Selector>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct BudgetStatus {
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub observed_generation: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub current_healthy: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub desired_healthy: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub disruptions_allowed: i64,
+    /// `None` until the pods are first counted.
+    #[serde(deserialize_with = "or_default")]
+    pub expected_pods: Option<i64>,
+    /// When the Eviction API granted each pod's eviction, by pod name.
+    #[serde(deserialize_with = "or_default")]
+    pub disrupted_pods: BTreeMap<String, Option<Timestamp>>,
+    #[serde(deserialize_with = "skip_malformed", skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
 }
 
 objects!(PodDisruptionBudget);
@@ -59,7 +85,7 @@ objects!(PodDisruptionBudget);
 impl BudgetSpec {
     /// Whether the budget depends on the replica counts of the pods' workloads.
     fn counts_workloads(&self) -> bool {
-        !self.max_unavailable.is_null() || self.min_available.is_string()
+        self.max_unavailable.is_some() || matches!(self.min_available, Some(IntOrString::String(_)))
     }
 }
 
@@ -102,56 +128,31 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             );
         }
     });
-    // Scaling a workload also affects PDBs. Requeue every PDB in the namespace, since there are
-    // usually few.
-    let wake = |context: &Arc<Context>| {
-        let all = Arc::clone(context);
-        let add = Arc::clone(&queue);
-        move |namespace: &str| {
-            all.budgets
-                .in_namespace(namespace)
-                .iter()
-                .for_each(|budget| add.add(budget.metadata.key()))
-        }
-    };
-    let sets = wake(context);
-    let deployments = wake(context);
-    let stateful = wake(context);
-    let controllers = wake(context);
-    let resized = |old: Option<i64>, new: Option<i64>| old != new;
-    context.replica_sets.on_change(move |change| {
-        if resized(
-            change.old.as_ref().map(|set| set.spec.replicas),
-            change.new.as_ref().map(|set| set.spec.replicas),
-        ) {
-            sets(&change.key.namespace);
-        }
-    });
-    context.deployments.on_change(move |change| {
-        if resized(
-            change.old.as_ref().map(|one| one.spec.replicas),
-            change.new.as_ref().map(|one| one.spec.replicas),
-        ) {
-            deployments(&change.key.namespace);
-        }
-    });
-    context.stateful_sets.on_change(move |change| {
-        if resized(
-            change.old.as_ref().map(|set| set.spec.replicas),
-            change.new.as_ref().map(|set| set.spec.replicas),
-        ) {
-            stateful(&change.key.namespace);
-        }
-    });
-    context.replication_controllers.on_change(move |change| {
-        if resized(
-            change.old.as_ref().map(|one| one.0.spec.replicas),
-            change.new.as_ref().map(|one| one.0.spec.replicas),
-        ) {
-            controllers(&change.key.namespace);
-        }
+    enqueue_on_scale(context, &queue, &context.replica_sets, |set| set.spec.replicas);
+    enqueue_on_scale(context, &queue, &context.deployments, |deployment| deployment.spec.replicas);
+    enqueue_on_scale(context, &queue, &context.stateful_sets, |set| set.spec.replicas);
+    enqueue_on_scale(context, &queue, &context.replication_controllers, |controller| {
+        controller.0.spec.replicas
     });
     run::controller(context, &queue, "disruption", cancel, reconcile)
+}
+
+/// Enqueues every PDB in a workload's namespace when its replica count changes. There are usually
+/// few.
+fn enqueue_on_scale<T: Object + DeserializeOwned>(
+    context: &Arc<Context>,
+    queue: &run::Queue,
+    workloads: &SharedInformer<T>,
+    replicas: fn(&T) -> i64,
+) {
+    let context = Arc::clone(context);
+    let queue = Arc::clone(queue);
+    workloads.on_change(move |change| {
+        if change.old.as_deref().map(replicas) != change.new.as_deref().map(replicas) {
+            let budgets = context.budgets.in_namespace(&change.key.namespace);
+            budgets.iter().for_each(|budget| queue.add(budget.metadata.key()));
+        }
+    });
 }
 
 fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
@@ -161,7 +162,8 @@ fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
 /// Returns a warning if more than one PDB selects the pod, which prevents its eviction.
 fn multiple_budgets_warning(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
     let mut own = budgets.iter().filter(|budget| selects(budget, pod));
-    let (first, _) = (own.next()?, own.next()?);
+    let first = own.next()?;
+    own.next()?;
     let namespace = &pod.namespace;
     let name = &pod.name;
     let chosen = &first.metadata.name;
@@ -201,7 +203,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     });
     pods.retain(|pod| selects(&budget, &pod.metadata));
     let object = reference(&budget.metadata, POD_DISRUPTION_BUDGETS);
-    if pods.is_empty() && budget.status.get("expectedPods").is_none() {
+    if pods.is_empty() && budget.status.expected_pods.is_none() {
         context.recorder.by("controllermanager").event(
             &object,
             EventType::Normal,
@@ -209,8 +211,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             "No matching pods found",
         );
     }
-    let (kept, late, mut again) = granted(&budget.status, &pods, now);
-    for pod in late {
+    let DisruptedPods { pending, timed_out, mut requeue_after } =
+        classify_disrupted_pods(&budget.status, &pods, now);
+    for pod in timed_out {
         let words = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
         context.recorder.by("controllermanager").event(
             &reference(&pod.metadata, PODS),
@@ -240,7 +243,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
                     unmanaged(selector),
                 );
             }
-            status(&budget, &pods, wanted, &kept, now)
+            status(&budget, &pods, wanted, &pending, now)
         }
         Err(error) => {
             let words = format!("Failed to calculate the number of expected pods: {error}");
@@ -250,10 +253,17 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
                 "CalculateExpectedPodCountFailed",
                 words,
             );
-            let mut found = conditions(&budget.status);
-            Condition::set(&mut found, "DisruptionAllowed", "False", "SyncFailed", error, now);
+            let mut found = budget.status.conditions.clone();
+            Condition::set(
+                &mut found,
+                condition_type::DISRUPTION_ALLOWED,
+                ConditionStatus::False,
+                "SyncFailed",
+                error.to_string(),
+                now,
+            );
             observe(&mut found, budget.metadata.generation);
-            again = run::sooner(again, Some(SIZE_RETRY));
+            requeue_after = run::sooner(requeue_after, Some(SIZE_RETRY));
             json!({
                 "disruptionsAllowed": 0,
                 "observedGeneration": budget.metadata.generation,
@@ -261,6 +271,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             })
         }
     };
-    write_status(&context, POD_DISRUPTION_BUDGETS, &budget.metadata, &budget.status, &want).await?;
-    Ok(again)
+    write_status(&context, POD_DISRUPTION_BUDGETS, &budget.metadata, &json!(budget.status), &want)
+        .await?;
+    Ok(requeue_after)
 }

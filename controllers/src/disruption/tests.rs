@@ -1,7 +1,11 @@
 //! Tests of the disruptions that budgets allow, and of their events and conditions.
 #![allow(clippy::unwrap_used)]
 
-use super::{allowance::DesiredCounts, *};
+use super::{
+    allowance::DesiredCounts,
+    workloads::{ScaleError, WorkloadScale},
+    *,
+};
 use crate::testing;
 
 fn budget(spec: Value, status: Value) -> PodDisruptionBudget {
@@ -28,7 +32,9 @@ fn pods(healthy: usize, others: usize) -> Vec<Arc<Pod>> {
 fn decide(spec: Value, healthy: usize, others: usize, replicas: i64) -> (i64, i64, i64, i64) {
     let budget = budget(spec, json!({}));
     let pods = pods(healthy, others);
-    let wanted = wanted(&budget.spec, &pods, &|_| Ok(Some(("w".to_owned(), replicas)))).unwrap();
+    let wanted =
+        wanted(&budget.spec, &pods, &|_| Ok(Some(WorkloadScale { uid: "w".to_owned(), replicas })))
+            .unwrap();
     let status = status(&budget, &pods, wanted, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
     let number = |name: &str| status[name].as_i64().unwrap();
     (
@@ -65,12 +71,14 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
         json!({"disruptedPods": {"p0": at(100), "p1": at(0), "gone": at(100)}}),
     );
     let pods = pods(3, 0);
-    let (kept, late, again) = granted(&budget.status, &pods, at(130));
+    let DisruptedPods { pending, timed_out, requeue_after } =
+        classify_disrupted_pods(&budget.status, &pods, at(130));
     assert_eq!(
-        (kept.len(), late[0].metadata.name.as_str(), again),
+        (pending.len(), timed_out[0].metadata.name.as_str(), requeue_after),
         (1, "p1", Some(Duration::from_secs(90)))
     );
-    let found = status(&budget, &pods, DesiredCounts { expected: 3, healthy: 1 }, &kept, at(130));
+    let found =
+        status(&budget, &pods, DesiredCounts { expected: 3, healthy: 1 }, &pending, at(130));
     assert_eq!((&found["currentHealthy"], &found["disruptionsAllowed"]), (&json!(2), &json!(1)));
     assert_eq!(found["disruptedPods"], json!({"p0": at(100), "p1": null, "gone": null}));
     assert_eq!(
@@ -82,7 +90,9 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
 #[test]
 fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
     let spec = budget(json!({"maxUnavailable": 1}), json!({})).spec;
-    assert!(wanted(&spec, &pods(1, 0), &|_| Err("no".to_owned())).is_err());
+    assert!(
+        wanted(&spec, &pods(1, 0), &|_| Err(ScaleError::NoController("p0".to_owned()))).is_err()
+    );
     assert_eq!(
         wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected,
         0,

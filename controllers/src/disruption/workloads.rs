@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use kontiki_api::resources::DEPLOYMENTS;
+
 use crate::{
     discovery,
     disruption::Context,
@@ -9,8 +11,26 @@ use crate::{
     scale,
 };
 
-/// UID and replica count of a pod's workload; `None` for a pod without a controller.
-pub type Size = Result<Option<(String, i64)>, String>;
+/// The desired replica count of the workload that owns a pod.
+#[derive(Clone, Debug)]
+pub struct WorkloadScale {
+    pub uid: String,
+    pub replicas: i64,
+}
+
+/// Why a workload's replica count is unknown. The messages are upstream's.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ScaleError {
+    #[error("found no controllers for pod {0:?}")]
+    NoController(String),
+    #[error("{kind}.{api_version} does not implement the scale subresource")]
+    NotScalable { kind: String, api_version: String },
+    #[error(transparent)]
+    Request(Arc<kontiki_client::Error>),
+}
+
+/// `Ok(None)` for a pod without a controller.
+pub type Size = Result<Option<WorkloadScale>, ScaleError>;
 
 /// Whether an informer caches the owner's kind.
 fn has_informer(owner: &OwnerReference) -> bool {
@@ -36,14 +56,13 @@ pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<Strin
             scale::read(context.client(), resource, namespace, &owner.name).await
         };
         let size = match found.await {
-            Ok(scale) => {
-                Ok((scale.metadata.uid == *uid).then(|| (uid.clone(), scale.spec.replicas)))
-            }
-            Err(error) if error.is_not_found() => Err(format!(
-                "{}.{} does not implement the scale subresource",
-                owner.kind, owner.api_version
-            )),
-            Err(error) => Err(error.to_string()),
+            Ok(scale) => Ok((scale.metadata.uid == *uid)
+                .then(|| WorkloadScale { uid: uid.clone(), replicas: scale.spec.replicas })),
+            Err(error) if error.is_not_found() => Err(ScaleError::NotScalable {
+                kind: owner.kind.clone(),
+                api_version: owner.api_version.clone(),
+            }),
+            Err(error) => Err(ScaleError::Request(Arc::new(error))),
         };
         // One failure makes the total unknown, so stop there.
         let is_known = size.is_ok();
@@ -70,30 +89,34 @@ pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Si
     };
     // Ignoring a missing workload would count its pods as healthy but not as expected, allowing too
     // many disruptions.
-    found.map(Some).ok_or_else(|| format!("found no controllers for pod {:?}", pod.metadata.name))
+    found.map(Some).ok_or_else(|| ScaleError::NoController(pod.metadata.name.clone()))
 }
 
-/// UID and replica count of a cached workload; `None` if it was deleted, even if recreated under
+/// The scale of a cached workload; `None` if it was deleted, even if recreated under
 /// the same name.
 fn cached_size(
     context: &Context,
     namespace: &str,
     owner: &OwnerReference,
-) -> Option<(String, i64)> {
-    let own =
-        |meta: &Meta, replicas: i64| (meta.uid == owner.uid).then(|| (meta.uid.clone(), replicas));
+) -> Option<WorkloadScale> {
+    let own = |meta: &Meta, replicas: i64| {
+        (meta.uid == owner.uid).then(|| WorkloadScale { uid: meta.uid.clone(), replicas })
+    };
     match owner.kind.as_str() {
         "ReplicaSet" => {
             let set = context.replica_sets.get(namespace, &owner.name)?;
             let size = own(&set.metadata, set.spec.replicas)?;
-            let above = set.metadata.controller().filter(|owner| owner.kind == "Deployment");
+            let above = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind);
             let above = above.and_then(|owner| {
                 context
                     .deployments
                     .get(namespace, &owner.name)
-                    .filter(|one| one.metadata.uid == owner.uid)
+                    .filter(|deployment| deployment.metadata.uid == owner.uid)
             });
-            Some(above.map_or(size, |one| (one.metadata.uid.clone(), one.spec.replicas)))
+            Some(above.map_or(size, |deployment| WorkloadScale {
+                uid: deployment.metadata.uid.clone(),
+                replicas: deployment.spec.replicas,
+            }))
         }
         "ReplicationController" => {
             let one = context.replication_controllers.get(namespace, &owner.name)?;

@@ -5,8 +5,11 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Service, ServicePort, arrange::Group, topology};
-use crate::{model::Pod, node_lifecycle::Node};
+use super::{Service, ServicePort, TrafficDistribution, arrange::Group, topology};
+use crate::{
+    model::{IntOrString, Pod, condition_type},
+    node_lifecycle::Node,
+};
 
 /// Label of a node's zone.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
@@ -17,12 +20,8 @@ pub type Nodes<'a> = &'a dyn Fn(&str) -> Option<Arc<Node>>;
 /// Resolves `targetPort` for a pod; a named port is looked up in its containers.
 pub fn target(port: &ServicePort, pod: &Pod) -> Option<u16> {
     match &port.target_port {
-        Value::String(name) => {
-            let beside = pod
-                .spec
-                .init_containers
-                .iter()
-                .filter(|container| container.restart_policy == "Always");
+        Some(IntOrString::String(name)) => {
+            let beside = pod.spec.init_containers.iter().filter(|container| container.is_sidecar());
             let ports =
                 pod.spec.containers.iter().chain(beside).flat_map(|container| &container.ports);
             let protocol =
@@ -32,12 +31,10 @@ pub fn target(port: &ServicePort, pod: &Pod) -> Option<u16> {
             });
             named.next().map(|own| own.container_port)
         }
-        Value::Number(number) => number
-            .as_u64()
-            .and_then(|number| u16::try_from(number).ok())
-            .filter(|number| *number != 0)
-            .or(Some(port.port)),
-        _ => Some(port.port),
+        Some(IntOrString::Int(number)) => {
+            u16::try_from(*number).ok().filter(|number| *number != 0).or(Some(port.port))
+        }
+        None => Some(port.port),
     }
 }
 
@@ -89,18 +86,18 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
     if !pod.spec.hostname.is_empty() && pod.spec.subdomain == service.metadata.name {
         endpoint["hostname"] = json!(pod.spec.hostname);
     }
-    let distribution = if topology::is_enabled(&service.metadata) {
-        ""
-    } else {
-        service.spec.traffic_distribution.as_str()
-    };
-    let zones = zone.filter(|_| {
-        ready && ["PreferClose", "PreferSameZone", "PreferSameNode"].contains(&distribution)
-    });
-    if let Some(zone) = zones {
+    let has_hints = ready && !topology::is_enabled(&service.metadata);
+    let distribution = &service.spec.traffic_distribution;
+    let prefers_zone = matches!(
+        distribution,
+        TrafficDistribution::PreferClose
+            | TrafficDistribution::PreferSameZone
+            | TrafficDistribution::PreferSameNode
+    );
+    if let Some(zone) = zone.filter(|_| has_hints && prefers_zone) {
         endpoint["hints"]["forZones"] = json!([{ "name": zone }]);
     }
-    if ready && distribution == "PreferSameNode" && !node.is_empty() {
+    if has_hints && *distribution == TrafficDistribution::PreferSameNode && !node.is_empty() {
         endpoint["hints"]["forNodes"] = json!([{ "name": node }]);
     }
     Some(endpoint)
@@ -110,7 +107,11 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
 fn families(service: &Service) -> Vec<&str> {
     if service.spec.ip_families.is_empty() {
         let own = &service.spec.cluster_ip;
-        return vec![if own.is_empty() || own == "None" { "IPv4" } else { address_type(own) }];
+        return vec![if own.is_empty() || service.is_headless() {
+            "IPv4"
+        } else {
+            address_type(own)
+        }];
     }
     service.spec.ip_families.iter().map(String::as_str).collect()
 }
@@ -159,7 +160,8 @@ fn slice_port(port: &ServicePort, pod: &Pod) -> Option<Value> {
 /// Service's creation.
 pub fn triggered(service: &Service, pods: &[Arc<Pod>]) -> Option<Timestamp> {
     let own = pods.iter().filter(|pod| service.selects(&pod.metadata.labels));
-    let changes =
-        own.filter_map(|pod| pod.condition("Ready").and_then(|ready| ready.last_transition_time));
+    let changes = own.filter_map(|pod| {
+        pod.condition(condition_type::READY).and_then(|ready| ready.last_transition_time)
+    });
     changes.chain(service.metadata.creation_timestamp).max()
 }

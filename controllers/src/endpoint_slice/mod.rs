@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use self::arrange::{Arrangement, Group};
 use crate::{
     context::{BaseContext, context},
-    model::{Bare, Labels, Meta, Pod, objects},
+    model::{Bare, IntOrString, Labels, Meta, Pod, objects, open_enum, or_default},
     node_lifecycle::Node,
     pod_control::{Owner, reference},
     run::{self, Reconciled, batch_period, ignore_not_found, wait_for_cache},
@@ -65,11 +65,10 @@ pub struct ServiceSpec {
     #[serde(rename = "clusterIPs")]
     pub cluster_ips: Vec<String>,
     pub ip_families: Vec<String>,
-    pub r#type: String,
+    pub r#type: ServiceType,
     /// Whether pods that are not ready are published too.
     pub publish_not_ready_addresses: bool,
-    /// Routing preference, such as `PreferSameNode`.
-    pub traffic_distribution: String,
+    pub traffic_distribution: TrafficDistribution,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -79,13 +78,28 @@ pub struct ServicePort {
     pub protocol: String,
     pub port: u16,
     /// Number or name of the container port.
-    pub target_port: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub target_port: Option<IntOrString>,
     pub app_protocol: Option<String>,
     /// 0 for none.
     pub node_port: u16,
 }
 
+open_enum! {
+    ServiceType { ClusterIP, NodePort, LoadBalancer, ExternalName }
+}
+
+open_enum! {
+    /// A Service's routing preference. `PreferClose` is the deprecated name of `PreferSameZone`.
+    TrafficDistribution { PreferClose, PreferSameZone, PreferSameNode }
+}
+
 impl Service {
+    #[must_use]
+    pub fn is_headless(&self) -> bool {
+        self.spec.cluster_ip == "None"
+    }
+
     /// Whether the selector matches a pod with these labels.
     pub fn selects(&self, labels: &Labels) -> bool {
         let selector = &self.spec.selector;
@@ -185,7 +199,7 @@ fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKe
 pub fn labels(service: &Service) -> Labels {
     let mut labels = Labels::clone(&service.metadata.labels);
     labels.remove(HEADLESS);
-    if service.spec.cluster_ip == "None" {
+    if service.is_headless() {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels
@@ -200,7 +214,7 @@ async fn reconcile_with_metrics(context: Arc<Context>, key: ObjectKey) -> Reconc
 /// Whether this controller manages the Service's endpoints.
 fn has_endpoints(service: &Service) -> bool {
     let spec = &service.spec;
-    !spec.selector.is_empty() && spec.r#type != "ExternalName"
+    !spec.selector.is_empty() && spec.r#type != ServiceType::ExternalName
 }
 
 /// Partitions slices by whether they reference the UID of `owner`. The second list is left over
@@ -289,11 +303,11 @@ fn apply_topology_hints(
                 tell(EventType::Normal, "TopologyAwareHintsEnabled", words);
                 had_hints = true;
             }
-            Err(words) => {
+            Err(error) => {
                 tell(
                     EventType::Warning,
                     "TopologyAwareHintsDisabled",
-                    format!("{words}, addressType: {address_type}"),
+                    format!("{error}, addressType: {address_type}"),
                 );
             }
         }

@@ -8,6 +8,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use kontiki_api::quantity::Quantity;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
@@ -15,7 +16,10 @@ use super::{
     arrange::{Group, identity, list},
     endpoint::ZONE,
 };
-use crate::{model::Meta, node_lifecycle::Node};
+use crate::{
+    model::{ConditionStatus, Meta, condition_type},
+    node_lifecycle::Node,
+};
 
 /// Annotations that enable topology aware routing. The legacy (pre-1.27) annotation is first
 /// because it takes precedence.
@@ -32,6 +36,58 @@ pub type Shares = BTreeMap<String, f64>;
 /// How many endpoints serve each zone.
 type Counts<'a> = BTreeMap<&'a str, f64>;
 
+/// Why no hints were set. The messages are upstream's.
+#[derive(Debug, thiserror::Error)]
+pub enum HintError {
+    #[error(
+        "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes"
+    )]
+    InsufficientNodeInformation,
+    #[error("Insufficient number of endpoints ({endpoints} endpoints, {zones} zones)")]
+    InsufficientEndpoints { endpoints: usize, zones: usize },
+    #[error(
+        "Unable to allocate minimum required endpoints to each zone without exceeding overload \
+         threshold ({endpoints} endpoints, {zones} zones)"
+    )]
+    OverloadThresholdExceeded { endpoints: usize, zones: usize },
+    #[error("One or more endpoints do not have a zone specified")]
+    EndpointWithoutZone,
+}
+
+/// The fields of an endpoint that determine its hint.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EndpointTopology<'a> {
+    conditions: EndpointConditions,
+    zone: Option<&'a str>,
+    #[serde(borrow)]
+    hints: EndpointHints<'a>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EndpointConditions {
+    ready: Option<bool>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct EndpointHints<'a> {
+    #[serde(borrow)]
+    for_zones: Vec<ForZone<'a>>,
+}
+
+#[derive(Deserialize)]
+struct ForZone<'a> {
+    name: Option<&'a str>,
+}
+
+impl<'a> EndpointTopology<'a> {
+    fn decode(endpoint: &'a Value) -> Self {
+        Self::deserialize(endpoint).unwrap_or_default()
+    }
+}
+
 /// Whether the Service enables topology aware routing.
 pub fn is_enabled(service: &Meta) -> bool {
     let mode = MODES.iter().find_map(|name| service.annotations.get(*name));
@@ -41,7 +97,9 @@ pub fn is_enabled(service: &Meta) -> bool {
 /// A node's zone and allocatable CPU in millicores. `None` if the node is excluded or not ready.
 pub fn zone_and_cpu(node: &Node) -> Option<(&str, i64)> {
     let is_excluded = EXCLUDED.iter().any(|label| node.metadata.labels.contains_key(*label));
-    let is_ready = node.condition("Ready").is_some_and(|ready| ready.status == "True");
+    let is_ready = node
+        .condition(condition_type::READY)
+        .is_some_and(|ready| ready.status == ConditionStatus::True);
     let processors = || node.status.allocatable.cpu.parse::<Quantity>().map_or(0, Quantity::milli);
     (is_ready && !is_excluded).then(|| (node.metadata.label(ZONE), processors()))
 }
@@ -61,22 +119,21 @@ pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
         .then(|| zones.into_iter().map(|(zone, own)| (zone, own as f64 / total as f64)).collect())
 }
 
-/// Sets hints on the ready endpoints of one address type. The error is Kubernetes' message for why
-/// no hints were set.
+/// Sets hints on the ready endpoints of one address type.
 pub fn hint(
     groups: &mut [Group],
     address_type: &str,
     shares: Option<&Shares>,
     existing: &[Arc<Slice>],
-) -> Result<(), String> {
+) -> Result<(), HintError> {
     let of_type = groups.iter_mut().filter(|group| group.address_type == address_type);
     let ready = of_type
         .flat_map(|group| &mut group.endpoints)
-        .filter(|endpoint| endpoint["conditions"]["ready"] == true);
+        .filter(|endpoint| EndpointTopology::decode(endpoint).conditions.ready == Some(true));
     let mut ready: Vec<&mut Value> = ready.collect();
     let zones: Vec<String> = ready
         .iter()
-        .map(|endpoint| endpoint["zone"].as_str().unwrap_or_default().to_owned())
+        .map(|endpoint| EndpointTopology::decode(endpoint).zone.unwrap_or_default().to_owned())
         .collect();
     let before = hinted(existing);
     let before: Vec<Option<&str>> =
@@ -93,7 +150,10 @@ pub fn hinted(slices: &[Arc<Slice>]) -> BTreeMap<String, &str> {
     let endpoints = slices.iter().flat_map(|slice| list(&slice.endpoints));
     endpoints
         .filter_map(|endpoint| {
-            Some((identity(endpoint), endpoint["hints"]["forZones"][0]["name"].as_str()?))
+            Some((
+                identity(endpoint),
+                EndpointTopology::decode(endpoint).hints.for_zones.first()?.name?,
+            ))
         })
         .collect()
 }
@@ -103,13 +163,11 @@ fn allot<'a>(
     shares: Option<&'a Shares>,
     zones: &'a [String],
     before: &[Option<&'a str>],
-) -> Result<Vec<&'a str>, String> {
-    let shares = shares.ok_or(
-        "Insufficient Node information: allocatable CPU or zone not specified on one or more nodes",
-    )?;
-    let numbers = format!("({} endpoints, {} zones)", zones.len(), shares.len());
+) -> Result<Vec<&'a str>, HintError> {
+    let shares = shares.ok_or(HintError::InsufficientNodeInformation)?;
+    let endpoints = zones.len();
     if shares.len() > zones.len() {
-        return Err(format!("Insufficient number of endpoints {numbers}"));
+        return Err(HintError::InsufficientEndpoints { endpoints, zones: shares.len() });
     }
     let total = zones.len() as f64;
     let least: Counts<'_> = shares
@@ -117,12 +175,10 @@ fn allot<'a>(
         .map(|(zone, share)| (zone.as_str(), (share * total / (1.0 + OVERLOAD_MAX)).ceil()))
         .collect();
     if least.values().sum::<f64>() > total {
-        let words = "Unable to allocate minimum required endpoints to each zone without exceeding \
-                     overload threshold";
-        return Err(format!("{words} {numbers}"));
+        return Err(HintError::OverloadThresholdExceeded { endpoints, zones: shares.len() });
     }
     if zones.iter().any(String::is_empty) {
-        return Err("One or more endpoints do not have a zone specified".to_owned());
+        return Err(HintError::EndpointWithoutZone);
     }
     let own = zones.iter().map(String::as_str);
     let known = |zone: &&str| shares.contains_key(*zone);
@@ -152,11 +208,8 @@ fn rebalance<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> 
     loop {
         let lacks = |zone: &str| wanted[zone] - counts.get(zone).copied().unwrap_or_default();
         let by_need = |one: &&&str, other: &&&str| lacks(one).total_cmp(&lacks(other));
-        let (Some(giver), Some(taker)) =
-            (wanted.keys().min_by(by_need), wanted.keys().max_by(by_need))
-        else {
-            return served;
-        };
+        let Some(giver) = wanted.keys().min_by(by_need) else { return served };
+        let Some(taker) = wanted.keys().max_by(by_need) else { return served };
         let spare = -lacks(giver);
         let need = lacks(taker);
         if spare < 0.5 || need < 0.5 || (spare < 1.0 && need < 1.0) {
@@ -178,7 +231,7 @@ mod tests {
 
     /// Runs `allot` with one character per endpoint, naming its zone. Zones `a` and `b` have equal
     /// CPU, and `c` twice as much.
-    fn served(zones: &str, before: &str) -> Result<String, String> {
+    fn served(zones: &str, before: &str) -> Result<String, HintError> {
         let shares =
             Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.25), ("c".to_owned(), 0.5)]);
         let word = |letter: char| if letter == '-' { String::new() } else { letter.to_string() };
@@ -227,15 +280,22 @@ mod tests {
         assert!(
             served("ac", "")
                 .unwrap_err()
+                .to_string()
                 .starts_with("Insufficient number of endpoints (2 endpoints, 3 zones)")
         );
-        assert!(served("abc", "").unwrap_err().starts_with("Unable to allocate minimum"));
         assert!(
-            served("abc-", "").unwrap_err().starts_with("One or more endpoints do not have a zone")
+            served("abc", "").unwrap_err().to_string().starts_with("Unable to allocate minimum")
+        );
+        assert!(
+            served("abc-", "")
+                .unwrap_err()
+                .to_string()
+                .starts_with("One or more endpoints do not have a zone")
         );
         assert!(
             allot(None, &["a".to_owned()], &[None])
                 .unwrap_err()
+                .to_string()
                 .starts_with("Insufficient Node information")
         );
     }

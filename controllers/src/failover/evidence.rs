@@ -11,7 +11,10 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::{REPORT, Report, is_marked};
-use crate::node_lifecycle::Node;
+use crate::{
+    model::{ConditionStatus, condition_type},
+    node_lifecycle::Node,
+};
 
 /// Consecutive unanswered probes after which this server considers a node unreachable.
 const MISSES_MIN: u32 = 3;
@@ -49,9 +52,23 @@ struct Suspect {
     responded_at: Option<Instant>,
     renewed: Option<Timestamp>,
     renewed_at: Option<Instant>,
-    /// By reporting peer: the seconds for which the node has been unreachable, and when that value
-    /// was first observed.
-    reports: BTreeMap<String, (u32, Instant)>,
+    /// By reporting peer.
+    reports: BTreeMap<String, PeerReport>,
+}
+
+/// One peer's report of an unreachable node.
+#[derive(Clone, Copy)]
+struct PeerReport {
+    /// For how long the node had been unreachable.
+    seconds: u32,
+    /// When that value was first observed.
+    observed_at: Instant,
+}
+
+impl PeerReport {
+    fn unreachable_for(self, now: Instant) -> Duration {
+        Duration::from_secs(self.seconds.into()) + (now - self.observed_at)
+    }
 }
 
 /// Failure detection state of each suspect: a node that a peer reports as unreachable, or that has
@@ -62,7 +79,8 @@ pub struct Evidence(BTreeMap<String, Suspect>);
 /// Parses a node's report of unreachable peers. `None` if the node has failure detection disabled,
 /// or if its Ready condition is Unknown or missing, so that the report may be stale.
 pub fn report(node: &Node) -> Option<Report> {
-    node.condition("Ready").filter(|ready| ready.status != "Unknown")?;
+    node.condition(condition_type::READY)
+        .filter(|ready| ready.status != ConditionStatus::Unknown)?;
     serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
 }
 
@@ -137,15 +155,18 @@ impl Suspect {
         if is_silent && self.renewed_at.is_none_or(|at| now >= at + RENEWAL_TTL) {
             self.misses = self.misses.saturating_add(1);
         } else {
-            (self.misses, self.responded_at) = (0, Some(now));
+            self.misses = 0;
+            self.responded_at = Some(now);
         }
         // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if
         // it implies a longer outage.
         let longest = |witness: &String, seconds: u32| {
-            let is_better = |known: &(u32, Instant)| {
-                known.0 <= seconds && silence(*known, now) >= silence((seconds, now), now)
+            let latest = PeerReport { seconds, observed_at: now };
+            let is_longer = |earlier: &PeerReport| {
+                earlier.seconds <= seconds
+                    && earlier.unreachable_for(now) >= latest.unreachable_for(now)
             };
-            self.reports.get(witness).copied().filter(is_better).unwrap_or((seconds, now))
+            self.reports.get(witness).copied().filter(is_longer).unwrap_or(latest)
         };
         self.reports = witnesses
             .map(|(witness, seconds)| (witness.clone(), longest(witness, seconds)))
@@ -160,7 +181,7 @@ impl Suspect {
             .reports
             .iter()
             .filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
-        let mut silences: Vec<_> = current.map(|(_, report)| silence(*report, now)).collect();
+        let mut silences: Vec<_> = current.map(|(_, report)| report.unreachable_for(now)).collect();
         silences.sort_unstable();
         match (self.misses, silences.into_iter().nth_back(witnesses - 1)) {
             (0, _) => Verdict::Alive,
@@ -170,10 +191,6 @@ impl Suspect {
             _ => Verdict::Silent,
         }
     }
-}
-
-fn silence((seconds, seen_at): (u32, Instant), now: Instant) -> Duration {
-    Duration::from_secs(seconds.into()) + (now - seen_at)
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use tokio::{net::TcpStream, sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use self::evidence::{Evidence, Probe, Verdict};
-pub use self::policy::Delay;
+pub use self::policy::{Delay, ParseDelayError};
 use crate::{
     context::context,
     disruption_target,
@@ -83,9 +83,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             notify.notify_one();
         }
     });
-    let (evidence, limiter, admitted, kept) = Default::default();
-    let mut controller =
-        Failover { context: Arc::clone(context), evidence, limiter, admitted, kept };
+
+    let mut controller = Failover {
+        context: Arc::clone(context),
+        evidence: Evidence::default(),
+        limiter: EvictionLimiter::default(),
+        admitted: BTreeSet::new(),
+        kept: BTreeSet::new(),
+    };
     let work = async move {
         loop {
             let end = Instant::now() + ROUND;
@@ -248,8 +253,8 @@ fn warn(context: &Context, object: &ObjectReference, reason: &str, message: Stri
 async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
     let meta = &pod.metadata;
     let node = &pod.spec.node_name;
-    let whole: Value = context.client().get(PODS, &meta.namespace, &meta.name).await?;
-    if let Some(volume) = policy::written_volume(&whole["spec"]) {
+    let live: policy::PodVolumes = context.client().get(PODS, &meta.namespace, &meta.name).await?;
+    if let Some(volume) = policy::written_volume(&live.spec) {
         let message = format!(
             "The pod may still write to volume {volume}. If {node} is off, run: kontiki node \
              out-of-service {node}"

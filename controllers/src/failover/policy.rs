@@ -4,10 +4,10 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use jiff::SignedDuration;
 use kontiki_api::taint::{NO_EXECUTE, Taint};
-use serde_json::Value;
+use serde::Deserialize;
 
 use crate::{
-    model::{Meta, Pod},
+    model::{AnyVolume, Meta, Pod, condition_type},
     node_lifecycle::health::UNREACHABLE,
     taint_eviction,
 };
@@ -29,19 +29,21 @@ const PRIVATE_SOURCES: [&str; 7] =
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delay(pub Option<Duration>);
 
-impl FromStr for Delay {
-    type Err = String;
+#[derive(Debug, thiserror::Error)]
+#[error("{text:?} is neither a duration of at least 1s, such as 5s, nor never")]
+pub struct ParseDelayError {
+    text: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Delay {
+    type Err = ParseDelayError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let duration =
             text.trim().parse::<SignedDuration>().ok().filter(|duration| duration.as_secs() >= 1);
         let is_valid = duration.is_some() || text.trim() == "never";
         let delay = Self(duration.map(|duration| duration.unsigned_abs()));
-        if is_valid {
-            Ok(delay)
-        } else {
-            Err(format!("{text:?} is neither a duration of at least 1s, such as 5s, nor never"))
-        }
+        if is_valid { Ok(delay) } else { Err(ParseDelayError { text: text.to_owned() }) }
     }
 }
 
@@ -75,7 +77,7 @@ pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     let tolerations = &pod.spec.tolerations;
     // Skip a pod that has not started and either bypassed the scheduler or tolerates the failover
     // taint: its replacement could be placed on the lost node again, in a loop.
-    let avoids_node = pod.condition("PodScheduled").is_some()
+    let avoids_node = pod.condition(condition_type::POD_SCHEDULED).is_some()
         && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
     let is_excluded = pod
         .metadata
@@ -91,29 +93,62 @@ pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     annotated(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
 }
 
+/// A pod's volumes and their mounts, which the cached pod lacks.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct PodVolumes {
+    pub spec: PodVolumesSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodVolumesSpec {
+    volumes: Vec<AnyVolume<VolumeSource>>,
+    containers: Vec<ContainerMounts>,
+    init_containers: Vec<ContainerMounts>,
+    ephemeral_containers: Vec<ContainerMounts>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct VolumeSource {
+    read_only: Option<bool>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ContainerMounts {
+    volume_mounts: Vec<Mount>,
+    volume_devices: Vec<Mount>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Mount {
+    name: String,
+    read_only: Option<bool>,
+}
+
 /// Returns the name of a shared volume that the pod can write to, where a replacement pod would be
 /// a concurrent writer. Unknown volume sources count as shared.
-pub fn written_volume(spec: &Value) -> Option<&str> {
-    fn items(list: &Value) -> impl Iterator<Item = &Value> {
-        list.as_array().into_iter().flatten()
-    }
-    let containers = || {
-        ["containers", "initContainers", "ephemeralContainers"]
-            .into_iter()
-            .flat_map(|list| items(&spec[list]))
+pub fn written_volume(spec: &PodVolumesSpec) -> Option<&str> {
+    let is_mounted_writable = |name: &str| {
+        let containers =
+            spec.containers.iter().chain(&spec.init_containers).chain(&spec.ephemeral_containers);
+        containers
+            .flat_map(|container| container.volume_mounts.iter().chain(&container.volume_devices))
+            .any(|mount| mount.name == name && mount.read_only != Some(true))
     };
-    let uses = || {
-        containers().flat_map(|container| {
-            items(&container["volumeMounts"]).chain(items(&container["volumeDevices"]))
+    let is_private_or_read_only = |volume: &AnyVolume<VolumeSource>| {
+        volume.sources.iter().any(|(type_, source)| {
+            PRIVATE_SOURCES.contains(&type_.as_str())
+                || source.as_ref().is_some_and(|source| source.read_only == Some(true))
         })
     };
-    let is_written = |volume: &&Value| {
-        let mut sources = volume.as_object().into_iter().flatten();
-        !sources.any(|(kind, source)| {
-            PRIVATE_SOURCES.contains(&kind.as_str()) || source["readOnly"] == true
-        }) && uses().any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
-    };
-    items(&spec["volumes"]).find(is_written)?["name"].as_str()
+    spec.volumes
+        .iter()
+        .find(|volume| !is_private_or_read_only(volume) && is_mounted_writable(&volume.name))
+        .map(|volume| volume.name.as_str())
 }
 
 #[cfg(test)]
@@ -188,7 +223,8 @@ mod tests {
                     list: [{ "name": "data", "readOnly": is_mounted_read_only }],
                 }],
             });
-            assert_eq!(written_volume(&spec), blocks.then_some("data"), "{spec}");
+            let decoded = PodVolumesSpec::deserialize(&spec).unwrap();
+            assert_eq!(written_volume(&decoded), blocks.then_some("data"), "{spec}");
         }
     }
 }

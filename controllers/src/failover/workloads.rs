@@ -14,7 +14,7 @@ use super::{
     policy::{self, ANNOTATION, Delay, EXCLUDED_KINDS, Owners, annotated},
 };
 use crate::{
-    model::{Meta, Object, Pod, Workload},
+    model::{Meta, Object, Pod, StrategyType, TemplateSpec, Workload},
     pod_control::reference,
 };
 
@@ -25,9 +25,10 @@ pub fn delay(context: &Context, pod: &Pod) -> Option<Duration> {
 
 /// `None` if a controller is not in the cache, or would create the replacement on the same node.
 fn owners(context: &Context, pod: &Meta) -> Option<Owners> {
-    let (Some(owner), namespace) = (pod.controller(), &pod.namespace) else {
+    let Some(owner) = pod.controller() else {
         return Some(Owners::default());
     };
+    let namespace = &pod.namespace;
     match owner.kind.as_str() {
         "ReplicaSet" => of_replicas(context, &*context.replica_sets.get(namespace, &owner.name)?),
         "ReplicationController" => {
@@ -47,7 +48,7 @@ fn owners(context: &Context, pod: &Meta) -> Option<Owners> {
 }
 
 fn of_replicas(context: &Context, set: &Workload) -> Option<Owners> {
-    if set.spec.template["spec"]["nodeName"].is_string() {
+    if TemplateSpec::from_template(&set.spec.template).node_name.is_some() {
         return None;
     }
     let annotation = annotated(&set.metadata);
@@ -58,7 +59,7 @@ fn of_replicas(context: &Context, set: &Workload) -> Option<Owners> {
     let deployment = context.deployments.get(&set.metadata.namespace, &owner.name)?;
     Some(Owners {
         annotation: annotation.or(annotated(&deployment.metadata)),
-        allow_overlap: deployment.spec.strategy["type"] != "Recreate",
+        allow_overlap: deployment.spec.strategy.r#type != StrategyType::Recreate,
     })
 }
 
@@ -90,7 +91,7 @@ fn validator<T: Object>(
             *kind == resource.kind || meta.controller().is_some_and(|owner| owner.kind == *kind)
         };
         let error = match (text.parse::<Delay>(), EXCLUDED_KINDS.into_iter().find(is_kind)) {
-            (Err(error), _) => error,
+            (Err(error), _) => error.to_string(),
             (Ok(Delay(Some(_))), Some(kind)) => format!("the pods of a {kind} never fail over"),
             _ => return,
         };

@@ -22,7 +22,12 @@ use super::{
     ownership::name_of,
     shard::Stored,
 };
-use crate::{endpoint_slice::Service, node_lifecycle::Node, run::Queue};
+use crate::{
+    endpoint_slice::Service,
+    model::{ConditionStatus, condition_type},
+    node_lifecycle::Node,
+    run::Queue,
+};
 
 /// The most addresses that a Gateway's status may have.
 pub const ADDRESSES_MAX: usize = 16;
@@ -254,8 +259,8 @@ fn conflicts_of(node: &Node) -> BTreeMap<(u16, String), String> {
 fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
-    node.condition("Ready")
-        .filter(|ready| ready.status == "True" && !node.metadata.is_deleted())?;
+    node.condition(condition_type::READY)
+        .filter(|ready| ready.status == ConditionStatus::True && !node.metadata.is_deleted())?;
     let address = annotation(ADDRESS_ANNOTATION)
         .or_else(|| node.address("ExternalIP"))
         .or_else(|| node.address("InternalIP"))?;

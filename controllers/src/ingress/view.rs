@@ -17,7 +17,10 @@ use super::{
     secret::{KeyPair, Secret},
     shard::name_claim,
 };
-use crate::{endpoint_slice::Service, namespace::Namespace};
+use crate::{
+    endpoint_slice::{Service, ServiceType},
+    namespace::Namespace,
+};
 
 /// The reason and the message of a condition or an event.
 pub type Problem = (&'static str, String);
@@ -154,7 +157,7 @@ impl View<'_> {
         let service = self
             .get(&self.caches.services, "Service", namespace, name)
             .ok_or_else(|| problem("does not exist"))?;
-        if service.spec.r#type == "ExternalName" {
+        if service.spec.r#type == ServiceType::ExternalName {
             return Err(problem(
                 "has the type ExternalName, which could reach another namespace without a grant",
             ));

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
+use kontiki_backoff::Exponential;
 
 use super::{
     Job,
@@ -10,8 +11,7 @@ use super::{
 };
 use crate::model::Pod;
 
-/// Initial and maximum backoff.
-const WAIT: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+const BACKOFF: Exponential = Exponential::new(Duration::from_secs(10), Duration::from_secs(600));
 /// Annotation with the number of failures of an index that count towards its backoff limit.
 pub const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 /// Like [`INDEX_FAILURES`], for failures that the pod failure policy ignores.
@@ -47,31 +47,41 @@ impl Failures {
 }
 
 fn left(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
-    let doublings = u32::try_from(count - 1).ok()?.min(20);
-    let wait = SignedDuration::try_from(WAIT.0.saturating_mul(1 << doublings).min(WAIT.1)).ok()?;
+    let retry = u32::try_from(count - 1).ok()?;
+    let wait = SignedDuration::try_from(BACKOFF.delay(retry)).ok()?;
     Duration::try_from(wait - now.duration_since(last)).ok().filter(|left| !left.is_zero())
 }
 
-/// The number of earlier failures of the pod's completion index, as `(counted, ignored)`.
-pub fn index_failures(pod: &Pod) -> (i64, i64) {
+/// The failure counts of one completion index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct IndexFailures {
+    /// Failures that count towards `backoffLimitPerIndex`.
+    pub counted: i64,
+    /// Failures that the pod failure policy ignores.
+    pub ignored: i64,
+}
+
+/// The earlier failures of the pod's completion index.
+#[must_use]
+pub fn index_failures(pod: &Pod) -> IndexFailures {
     let number = |name: &str| {
         pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0)
     };
-    (number(INDEX_FAILURES), number(INDEX_IGNORED_FAILURES))
+    IndexFailures { counted: number(INDEX_FAILURES), ignored: number(INDEX_IGNORED_FAILURES) }
 }
 
 /// The total number of earlier failures of the pod's completion index.
 pub fn all_index_failures(pod: &Pod) -> i64 {
-    let (counted, ignored) = index_failures(pod);
+    let IndexFailures { counted, ignored } = index_failures(pod);
     counted + ignored
 }
 
 /// The counted and ignored failures that the replacement of a failed pod inherits.
-pub fn inherited(job: &Job, pod: &Pod) -> (i64, i64) {
-    let (counted, ignored) = index_failures(pod);
+pub fn inherited(job: &Job, pod: &Pod) -> IndexFailures {
+    let IndexFailures { counted, ignored } = index_failures(pod);
     match evaluate(job.spec.pod_failure_policy.as_ref(), pod) {
-        Verdict::Ignore => (counted, ignored + 1),
-        _ => (counted + 1, ignored),
+        Verdict::Ignore => IndexFailures { counted, ignored: ignored + 1 },
+        _ => IndexFailures { counted: counted + 1, ignored },
     }
 }
 

@@ -7,10 +7,27 @@ use kontiki_api::{
     resources::POD_GROUPS,
 };
 use kontiki_client::{DeleteOptions, Error, events::EventType};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Context, Job, JobStatus, indexes::Indexes, plan::Plan};
-use crate::{model::Pod, pod_control::Owner};
+use crate::{
+    model::{Meta, Pod, PodPhase},
+    pod_control::Owner,
+};
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodGroup {
+    metadata: Meta,
+    spec: PodGroupSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodGroupSpec {
+    scheduling_policy: Value,
+}
 
 fn requested_minimum(job: &Job) -> Option<i64> {
     job_minimum(job.metadata.annotations.get(JOB_ANNOTATION)?)
@@ -52,7 +69,7 @@ pub(super) async fn sync(
     };
     let is_scheduling =
         !plan.create.is_empty() || pods.iter().any(|pod| pod.spec.node_name.is_empty());
-    let succeeded = pods.iter().filter(|pod| pod.status.phase == "Succeeded").count();
+    let succeeded = pods.iter().filter(|pod| pod.status.phase == PodPhase::Succeeded).count();
     let Some(minimum) = minimum(job, &plan.status, succeeded).filter(|_| is_scheduling) else {
         return Ok(());
     };
@@ -73,11 +90,10 @@ async fn write(context: &Context, owner: Owner<'_>, name: &str, minimum: i64) ->
     let client = context.client();
     let namespace = &owner.meta.namespace;
     let policy = json!({ "gang": { "minCount": minimum } });
-    match client.get::<Value>(POD_GROUPS, namespace, name).await {
-        Ok(group) if group["spec"]["schedulingPolicy"] == policy => return Ok(()),
-        Ok(group) if group["metadata"]["ownerReferences"][0] == owner.controller() => {
-            let options =
-                DeleteOptions::with_uid(group["metadata"]["uid"].as_str().unwrap_or_default());
+    match client.get::<PodGroup>(POD_GROUPS, namespace, name).await {
+        Ok(group) if group.spec.scheduling_policy == policy => return Ok(()),
+        Ok(group) if json!(group.metadata.owner_references.first()) == owner.controller() => {
+            let options = DeleteOptions::with_uid(&group.metadata.uid);
             client.delete(POD_GROUPS, namespace, name, &options).await?;
         }
         Err(error) if !error.is_not_found() => return Err(error),

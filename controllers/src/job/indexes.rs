@@ -34,7 +34,8 @@ impl Indexes {
             .collect();
         for (begin, end) in near {
             self.0.remove(&begin);
-            (first, last) = (first.min(begin), last.max(end));
+            first = first.min(begin);
+            last = last.max(end);
         }
         self.0.insert(first, last);
     }

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::policy::{FailurePolicy, SuccessPolicy};
 use crate::{
     context::context,
-    model::{Condition, Meta, Selector, objects},
+    model::{Condition, ConditionStatus, Meta, Selector, condition_type, objects},
 };
 
 context!(Context reads jobs, pods);
@@ -71,13 +71,26 @@ pub struct JobSpec {
     pub template: Value,
     /// Delay between the Job finishing and its deletion.
     pub ttl_seconds_after_finished: Option<i64>,
-    /// `NonIndexed` or `Indexed`.
-    pub completion_mode: String,
+    pub completion_mode: CompletionMode,
     pub suspend: bool,
-    /// `TerminatingOrFailed` or `Failed`.
-    pub pod_replacement_policy: String,
+    pub pod_replacement_policy: PodReplacementPolicy,
     /// The controller that manages the Job; empty for the built-in one.
     pub managed_by: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum CompletionMode {
+    Indexed,
+    #[serde(other)]
+    NonIndexed,
+}
+
+/// The state that a pod must reach before it is replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+pub enum PodReplacementPolicy {
+    Failed,
+    #[serde(other)]
+    TerminatingOrFailed,
 }
 
 impl Default for JobSpec {
@@ -94,9 +107,9 @@ impl Default for JobSpec {
             selector: None,
             template: Value::Null,
             ttl_seconds_after_finished: None,
-            completion_mode: String::new(),
+            completion_mode: CompletionMode::NonIndexed,
             suspend: false,
-            pod_replacement_policy: String::new(),
+            pod_replacement_policy: PodReplacementPolicy::TerminatingOrFailed,
             managed_by: String::new(),
         }
     }
@@ -105,12 +118,13 @@ impl Default for JobSpec {
 impl JobSpec {
     /// Whether pods get completion indexes.
     pub fn is_indexed(&self) -> bool {
-        self.completion_mode == "Indexed"
+        self.completion_mode == CompletionMode::Indexed
     }
 
     /// Whether a pod is replaced only once it has fully terminated.
     pub fn replaces_only_failed(&self) -> bool {
-        self.pod_replacement_policy == "Failed" || self.pod_failure_policy.is_some()
+        self.pod_replacement_policy == PodReplacementPolicy::Failed
+            || self.pod_failure_policy.is_some()
     }
 }
 
@@ -149,7 +163,8 @@ impl Job {
     /// The `Complete` or `Failed` condition, if the Job has finished.
     pub fn ended(&self) -> Option<&Condition> {
         let ends = |condition: &&Condition| {
-            matches!(condition.r#type.as_str(), "Complete" | "Failed") && condition.status == "True"
+            matches!(condition.r#type.as_str(), condition_type::COMPLETE | condition_type::FAILED)
+                && condition.status == ConditionStatus::True
         };
         self.status.conditions.iter().find(ends)
     }

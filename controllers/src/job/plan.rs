@@ -15,7 +15,10 @@ use super::{
     status::{put, settle, update_suspended},
 };
 use crate::{
-    model::{Condition, Pod, second},
+    model::{
+        Condition, ConditionStatus, Pod, PodPhase, RestartPolicy, TemplateSpec, condition_type,
+        second,
+    },
     pod_control::{BURST_MAX, sort_for_deletion},
     run::sooner,
 };
@@ -36,9 +39,17 @@ impl End {
         Some(Self { success: false, reason: reason.to_owned(), message: message.to_owned() })
     }
 
-    /// The interim and the terminal condition type.
-    fn conditions(&self) -> (&'static str, &'static str) {
-        if self.success { ("SuccessCriteriaMet", "Complete") } else { ("FailureTarget", "Failed") }
+    /// The condition type that is set while the Job's pods terminate.
+    fn interim_condition(&self) -> &'static str {
+        if self.success {
+            condition_type::SUCCESS_CRITERIA_MET
+        } else {
+            condition_type::FAILURE_TARGET
+        }
+    }
+
+    fn terminal_condition(&self) -> &'static str {
+        if self.success { condition_type::COMPLETE } else { condition_type::FAILED }
     }
 }
 
@@ -48,7 +59,7 @@ pub struct NewPod {
     /// Completion index.
     pub index: Option<i64>,
     /// Counted and ignored failures of the index, if `backoffLimitPerIndex` is set.
-    pub failures: Option<(i64, i64)>,
+    pub failures: Option<backoff::IndexFailures>,
 }
 
 /// The actions of one sync.
@@ -88,8 +99,8 @@ fn is_tracked(pod: &Pod) -> bool {
 /// Whether a pod counts as failed. A terminating pod that has not succeeded counts as failed,
 /// unless the Job replaces only fully terminated pods.
 fn has_failed(job: &Job, pod: &Pod) -> bool {
-    let deleted = pod.metadata.is_deleted() && pod.status.phase != "Succeeded";
-    pod.status.phase == "Failed" || (deleted && !job.spec.replaces_only_failed())
+    let deleted = pod.metadata.is_deleted() && pod.status.phase != PodPhase::Succeeded;
+    pod.status.phase == PodPhase::Failed || (deleted && !job.spec.replaces_only_failed())
 }
 
 /// The observed state that a plan is computed from.
@@ -120,7 +131,7 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     let new_done: Vec<_> = pods
         .iter()
         .filter(counts)
-        .filter(|pod| pod.status.phase == "Succeeded")
+        .filter(|pod| pod.status.phase == PodPhase::Succeeded)
         .filter(|pod| !uncounted.succeeded.contains(&pod.metadata.uid))
         .collect();
     let new_failed: Vec<_> = pods
@@ -195,9 +206,9 @@ pub fn plan(job: &Job, pods: &[Arc<Pod>], failures: Failures, now: Timestamp) ->
     status.active = len(left.len() + plan.create.len());
     status.ready = Some(len(left.iter().filter(|pod| pod.is_ready()).count()));
     status.terminating = Some(observed.terminating);
-    (plan.release, plan.more) = track(&observed, &plan, &mut status, &before);
+    track(&observed, &mut plan, &mut status, &before);
     if let Some(end) = &plan.end {
-        let (interim, _) = end.conditions();
+        let interim = end.interim_condition();
         if !Condition::is_true(&status.conditions, interim) {
             put(&mut status.conditions, interim, &end.reason, &end.message, now);
         }
@@ -214,11 +225,12 @@ fn failure(
     again: &mut Option<Duration>,
 ) -> Option<End> {
     let job = observed.job;
-    for (kind, success) in [("SuccessCriteriaMet", true), ("FailureTarget", false)] {
-        let found = status
-            .conditions
-            .iter()
-            .find(|condition| condition.r#type == kind && condition.status == "True");
+    for (kind, success) in
+        [(condition_type::SUCCESS_CRITERIA_MET, true), (condition_type::FAILURE_TARGET, false)]
+    {
+        let found = status.conditions.iter().find(|condition| {
+            condition.r#type == kind && condition.status == ConditionStatus::True
+        });
         if let Some(found) = found {
             return Some(End {
                 success,
@@ -239,8 +251,9 @@ fn failure(
     if observed.failed > job.spec.backoff_limit || restarted_too_often(job, observed.pods) {
         return End::failure("BackoffLimitExceeded", "Job has reached the specified backoff limit");
     }
-    if let (Some(seconds), Some(since), false) =
-        (job.spec.active_deadline_seconds, status.start_time, job.spec.suspend)
+    if let Some(seconds) = job.spec.active_deadline_seconds
+        && let Some(since) = status.start_time
+        && !job.spec.suspend
     {
         let left =
             SignedDuration::from_secs(seconds).saturating_sub(observed.now.duration_since(since));
@@ -256,11 +269,11 @@ fn failure(
 }
 
 fn restarted_too_often(job: &Job, pods: &[Arc<Pod>]) -> bool {
-    if job.spec.template["spec"]["restartPolicy"] != "OnFailure" {
+    if TemplateSpec::from_template(&job.spec.template).restart_policy != RestartPolicy::OnFailure {
         return false;
     }
     let running =
-        pods.iter().filter(|pod| matches!(pod.status.phase.as_str(), "Running" | "Pending"));
+        pods.iter().filter(|pod| matches!(pod.status.phase, PodPhase::Running | PodPhase::Pending));
     let restarts: i64 = running.map(|pod| pod.restarts()).sum();
     let limit = job.spec.backoff_limit;
     if limit == 0 { restarts > 0 } else { restarts >= limit }
@@ -281,7 +294,7 @@ fn by_index(observed: &mut Observed<'_>, status: &JobStatus, end: &mut Option<En
     };
     for (index, pod) in failed() {
         let verdict = evaluate(policy, pod);
-        let exceeds = backoff::index_failures(pod).0 >= limit && verdict != Verdict::Ignore;
+        let exceeds = backoff::index_failures(pod).counted >= limit && verdict != Verdict::Ignore;
         if !observed.done.has(index) && (exceeds || verdict == Verdict::FailIndex) {
             given_up.insert(index);
         }
@@ -354,7 +367,7 @@ fn manage(observed: &Observed<'_>, plan: &mut Plan) {
             plan.requeue_after = sooner(plan.requeue_after, Some(wait));
             continue;
         }
-        let inherited = || before.map_or((0, 0), |pod| backoff::inherited(job, pod));
+        let inherited = || before.map(|pod| backoff::inherited(job, pod)).unwrap_or_default();
         plan.create.push(NewPod { index: Some(index), failures: per_index.then(inherited) });
     }
 }
@@ -399,21 +412,17 @@ fn superfluous(observed: &Observed<'_>, least: usize) -> Vec<Arc<Pod>> {
             }
         }
         keep.reverse();
-        (left, gone) = (keep, drop);
+        left = keep;
+        gone = drop;
     }
     let more = least.saturating_sub(gone.len());
     gone.extend(left.into_iter().take(more));
     gone
 }
 
-/// Records finished pods in the status. Returns the pods whose finalizers can then be removed, and
-/// whether more may remain.
-fn track(
-    observed: &Observed<'_>,
-    plan: &Plan,
-    status: &mut JobStatus,
-    before: &Indexes,
-) -> (Vec<Arc<Pod>>, bool) {
+/// Records finished pods in the status. Adds to the plan the pods whose finalizers can then be
+/// removed, and whether more may remain.
+fn track(observed: &Observed<'_>, plan: &mut Plan, status: &mut JobStatus, before: &Indexes) {
     let job = observed.job;
     let completions = job.spec.completions.unwrap_or(0);
     let policy = job.spec.pod_failure_policy.as_ref();
@@ -434,7 +443,7 @@ fn track(
     let failed_as_a_whole = plan.end.as_ref().is_some_and(|end| !end.success);
     for pod in pods {
         let failed = has_failed(job, pod);
-        let succeeded = pod.status.phase == "Succeeded";
+        let succeeded = pod.status.phase == PodPhase::Succeeded;
         let awaited = || {
             index(pod)
                 .and_then(|index| observed.predecessors.get(&index))
@@ -477,7 +486,8 @@ fn track(
         status.completed_indexes = done.to_string();
         status.failed_indexes = observed.failed_indexes.as_ref().map(ToString::to_string);
     }
-    (release, more)
+    plan.release = release;
+    plan.more = more;
 }
 
 /// Sets the terminal condition of a finishing Job once all pods are counted and none is
@@ -492,8 +502,7 @@ pub fn finish(status: &mut JobStatus, plan: &Plan, now: Timestamp) -> bool {
     {
         return false;
     }
-    let (_, last) = end.conditions();
-    put(&mut status.conditions, last, &end.reason, &end.message, now);
+    put(&mut status.conditions, end.terminal_condition(), &end.reason, &end.message, now);
     if end.success {
         status.completion_time = Some(second(now));
     }

@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 use super::{Job, indexes::Indexes};
-use crate::model::{ContainerStatus, Pod};
+use crate::model::{ConditionStatus, ContainerStatus, Pod, open_enum};
 
 /// A Job's `podFailurePolicy`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -16,10 +16,17 @@ pub struct FailurePolicy {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct FailureRule {
-    /// `FailJob`, `FailIndex`, `Ignore` or `Count`.
-    pub action: String,
+    pub action: FailureAction,
     pub on_exit_codes: Option<ExitCodes>,
     pub on_pod_conditions: Vec<ConditionPattern>,
+}
+
+open_enum! {
+    FailureAction { FailJob, FailIndex, Ignore, Count }
+}
+
+open_enum! {
+    ExitCodeOperator { In, NotIn }
 }
 
 /// A requirement on container exit codes.
@@ -28,8 +35,7 @@ pub struct FailureRule {
 pub struct ExitCodes {
     /// If absent, the rule applies to all containers.
     pub container_name: Option<String>,
-    /// `In` or `NotIn`.
-    pub operator: String,
+    pub operator: ExitCodeOperator,
     pub values: Vec<i64>,
 }
 
@@ -38,7 +44,7 @@ pub struct ExitCodes {
 #[serde(default)]
 pub struct ConditionPattern {
     pub r#type: String,
-    pub status: String,
+    pub status: ConditionStatus,
 }
 
 /// Lets an indexed Job succeed before all its indexes have succeeded.
@@ -79,10 +85,10 @@ impl ExitCodes {
             .filter(|status| self.container_name.as_ref().is_none_or(|name| *name == status.name));
         let ended =
             named.filter_map(|status| Some((status, status.state.terminated.as_ref()?.exit_code)));
-        let holds = |code: i64| match self.operator.as_str() {
-            "In" => self.values.contains(&code),
-            "NotIn" => !self.values.contains(&code),
-            _ => false,
+        let holds = |code: i64| match self.operator {
+            ExitCodeOperator::In => self.values.contains(&code),
+            ExitCodeOperator::NotIn => !self.values.contains(&code),
+            ExitCodeOperator::Other(_) => false,
         };
         let mut matching = ended.filter(|(_, code)| *code != 0 && holds(*code));
         matching.next()
@@ -104,8 +110,8 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
                 )
             })
         } else {
-            let holds = |kind: &str, status: &str| {
-                rule.on_pod_conditions.iter().any(|one| one.r#type == kind && one.status == status)
+            let holds = |kind: &str, status: &ConditionStatus| {
+                rule.on_pod_conditions.iter().any(|one| one.r#type == kind && one.status == *status)
             };
             let found = pod
                 .status
@@ -121,11 +127,11 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
             })
         };
         let Some(words) = words else { continue };
-        return match action.as_str() {
-            "Ignore" => Verdict::Ignore,
-            "FailIndex" => Verdict::FailIndex,
-            "FailJob" => Verdict::FailJob(words),
-            _ => Verdict::Count,
+        return match action {
+            FailureAction::Ignore => Verdict::Ignore,
+            FailureAction::FailIndex => Verdict::FailIndex,
+            FailureAction::FailJob => Verdict::FailJob(words),
+            FailureAction::Count | FailureAction::Other(_) => Verdict::Count,
         };
     }
     Verdict::Count

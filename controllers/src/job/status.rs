@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 
 use super::{Job, JobStatus};
-use crate::model::{Condition, second};
+use crate::model::{Condition, ConditionStatus, condition_type, second};
 
 /// Moves pods whose tracking finalizer is gone from `uncountedTerminatedPods` to the counters.
 pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
@@ -24,23 +24,23 @@ pub fn update_suspended(job: &Job, status: &mut JobStatus, now: Timestamp) -> Op
     let before = status
         .conditions
         .iter()
-        .find(|condition| condition.r#type == "Suspended")
-        .map(|condition| condition.status == "True");
+        .find(|condition| condition.r#type == condition_type::SUSPENDED)
+        .map(|condition| condition.status == ConditionStatus::True);
     let turned = match (job.spec.suspend, before) {
         (true, None | Some(false)) => true,
         (false, Some(true)) => false,
         _ => return None,
     };
     let (value, reason, message) = if turned {
-        ("True", "JobSuspended", "Job suspended")
+        (ConditionStatus::True, "JobSuspended", "Job suspended")
     } else {
-        ("False", "JobResumed", "Job resumed")
+        (ConditionStatus::False, "JobResumed", "Job resumed")
     };
-    put(&mut status.conditions, "Suspended", reason, message, now);
+    put(&mut status.conditions, condition_type::SUSPENDED, reason, message, now);
     if let Some(condition) =
-        status.conditions.iter_mut().find(|condition| condition.r#type == "Suspended")
+        status.conditions.iter_mut().find(|condition| condition.r#type == condition_type::SUSPENDED)
     {
-        condition.status = value.to_owned();
+        condition.status = value;
     }
     status.start_time = (!turned).then(|| second(now));
     Some(turned)
@@ -58,7 +58,7 @@ pub fn put(
     let now = Some(second(now));
     conditions.push(Condition {
         r#type: kind.to_owned(),
-        status: "True".to_owned(),
+        status: ConditionStatus::True,
         reason: reason.to_owned(),
         message: message.to_owned(),
         last_probe_time: now,

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     COMPLETION_INDEX, Job, JobStatus, TRACKING,
-    backoff::{INDEX_FAILURES, INDEX_IGNORED_FAILURES},
+    backoff::{INDEX_FAILURES, INDEX_IGNORED_FAILURES, IndexFailures},
     gang,
     plan::{self, NewPod, Plan},
     state::JobStates,
@@ -84,18 +84,19 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     }
     let plan = plan::plan(job, &pods, memory.failures(&job.metadata), Timestamp::now());
     Box::pin(gang::sync(&context, job, owner, &pods, &plan)).await?;
-    let (made, stayed, managed) = manage(&context, job, owner, &plan).await;
-    sync.changed_pods(made, plan.delete.len() + plan.remove.len());
+    let PodChanges { created_count, retained_count, result } =
+        manage(&context, job, owner, &plan).await;
+    sync.changed_pods(created_count, plan.delete.len() + plan.remove.len());
     let mut status = plan.status.clone();
-    status.active += stayed - i64::try_from(plan.create.len() - made).unwrap_or(0);
-    status.terminating = status.terminating.map(|count| count - stayed);
+    status.active += retained_count - i64::try_from(plan.create.len() - created_count).unwrap_or(0);
+    status.terminating = status.terminating.map(|count| count - retained_count);
     let have = serde_json::to_value(&job.status).unwrap_or_default();
     // Only `ready` can be deferred. The accounting of finished pods is always written before their
     // finalizers are removed.
     let deferred = context
         .progress
         .defer(&job.metadata.uid, &have, &json!(status), status.active)
-        .filter(|_| managed.is_ok());
+        .filter(|_| result.is_ok());
     let version = &job.metadata.resource_version;
     let version = if deferred.is_some() {
         version.clone()
@@ -114,9 +115,9 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
         pods.iter().any(|pod| pod.metadata.uid == *uid) && !released.iter().any(|one| one == uid)
     };
     settle(&mut status, is_tracked);
-    let all_released = stayed == 0 && released.len() == plan.release.len();
+    let all_released = retained_count == 0 && released.len() == plan.release.len();
     let ended =
-        managed.is_ok() && all_released && plan::finish(&mut status, &plan, Timestamp::now());
+        result.is_ok() && all_released && plan::finish(&mut status, &plan, Timestamp::now());
     if status != before {
         let have = serde_json::to_value(&before).unwrap_or_default();
         let version = write(&context, job, &have, &status, &version).await?;
@@ -132,7 +133,7 @@ async fn reconcile(context: Arc<Context>, memory: Arc<JobStates>, key: ObjectKey
     if ended {
         record_finished(&context, job, owner, &plan, &status);
     }
-    managed?;
+    result?;
     sync.succeed();
     Ok(if all_released { run::sooner(plan.requeue_after, deferred) } else { Some(RETRY_DELAY) })
 }
@@ -187,27 +188,30 @@ fn record_finished(
     owner.record_event(context, EventType::Normal, "Completed", "Job completed");
 }
 
-/// Creates and deletes pods. Returns how many were created, and how many remain because their
-/// finalizer could not be removed.
-async fn manage(
-    context: &Context,
-    job: &Job,
-    owner: Owner<'_>,
-    plan: &Plan,
-) -> (usize, i64, Result<(), Error>) {
+/// The outcome of creating and deleting a plan's pods.
+struct PodChanges {
+    created_count: usize,
+    /// Pods that were not deleted, because their finalizer could not be removed.
+    retained_count: i64,
+    /// The first error.
+    result: Result<(), Error>,
+}
+
+async fn manage(context: &Context, job: &Job, owner: Owner<'_>, plan: &Plan) -> PodChanges {
     let deleted = pod_control::delete_all(context, &context.pods, owner, &plan.delete).await;
     let released = release(context, &plan.remove).await;
     let removable: Vec<_> =
         plan.remove.iter().filter(|pod| released.contains(&pod.metadata.uid)).cloned().collect();
     let removed = pod_control::delete_all(context, &context.pods, owner, &removable).await;
     let pods: Vec<_> = plan.create.iter().map(|seat| body(job, owner, *seat)).collect();
-    let (made, created) = pod_control::create_all(context, &context.pods, owner, &pods).await;
+    let (created_count, created) =
+        pod_control::create_all(context, &context.pods, owner, &pods).await;
     let created = match created {
         Err(error) if error.is_namespace_terminating() => Ok(()),
         created => created,
     };
-    let stayed = i64::try_from(plan.remove.len() - removable.len()).unwrap_or(0);
-    (made, stayed, deleted.and(removed).and(created))
+    let retained_count = i64::try_from(plan.remove.len() - removable.len()).unwrap_or(0);
+    PodChanges { created_count, retained_count, result: deleted.and(removed).and(created) }
 }
 
 /// Builds a pod from the Job's template.
@@ -227,7 +231,7 @@ pub(super) fn body(job: &Job, owner: Owner<'_>, seat: NewPod) -> Value {
     pod["metadata"]["generateName"] = json!(format!("{prefix}{suffix}"));
     pod["metadata"]["labels"][COMPLETION_INDEX] = json!(index.to_string());
     pod["metadata"]["annotations"][COMPLETION_INDEX] = json!(index.to_string());
-    if let Some((counted, ignored)) = seat.failures {
+    if let Some(IndexFailures { counted, ignored }) = seat.failures {
         pod["metadata"]["annotations"][INDEX_FAILURES] = json!(counted.to_string());
         if ignored > 0 {
             pod["metadata"]["annotations"][INDEX_IGNORED_FAILURES] = json!(ignored.to_string());
@@ -322,7 +326,7 @@ async fn reconcile_orphan(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     if let Some(owner) = pod.metadata.controller() {
-        if owner.kind != "Job" || owner.api_version != JOBS.api_version() {
+        if owner.kind != JOBS.kind || owner.api_version != JOBS.api_version() {
             return Ok(None);
         }
         let job = match context

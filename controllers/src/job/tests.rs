@@ -14,7 +14,11 @@ use super::{
     sync::body,
     *,
 };
-use crate::{model::Pod, pod_control::Owner, testing};
+use crate::{
+    model::{ConditionStatus, Pod},
+    pod_control::Owner,
+    testing,
+};
 
 fn job(spec: Value, status: Value) -> Job {
     serde_json::from_value(json!({
@@ -187,7 +191,7 @@ fn backoff_limit_applies_per_index() {
         "+0 - ~ =b ",
         "the failed pod keeps its finalizer until a replacement inherits its failure count"
     );
-    assert_eq!(first.create[0].failures, Some((1, 0)));
+    assert_eq!(first.create[0].failures, Some(backoff::IndexFailures { counted: 1, ignored: 0 }));
     let mut second = (*pod("c@0!")).clone();
     second.metadata.annotations.insert(backoff::INDEX_FAILURES.to_owned(), "1".to_owned());
     let second = plan(
@@ -241,7 +245,7 @@ fn first_matching_pod_failure_rule_applies() {
     disrupted.status.conditions.push(
         Condition {
             r#type: "DisruptionTarget".into(),
-            status: "True".into(),
+            status: ConditionStatus::True,
             ..Condition::default()
         }
         .into(),
@@ -407,7 +411,14 @@ fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
         json!({}),
     );
     let owner = Owner { key: JOBS, meta: &job.metadata };
-    let made = body(&job, owner, NewPod { index: Some(1), failures: Some((2, 0)) });
+    let made = body(
+        &job,
+        owner,
+        NewPod {
+            index: Some(1),
+            failures: Some(backoff::IndexFailures { counted: 2, ignored: 0 }),
+        },
+    );
     assert_eq!(
         (&made["metadata"]["generateName"], &made["spec"]["hostname"]),
         (&json!("job-1-"), &json!("job-1"))

@@ -20,7 +20,7 @@ use kontiki_routes::LOAD_BALANCER_CONDITION;
 use serde_json::{Value, json};
 
 pub use self::objects::{Ingress, Node, Port, PortStatus, Service, Shard};
-use crate::model::second;
+use crate::model::{ConditionStatus, second};
 
 /// The reason of the condition and of the event of a Service that does not get a port.
 pub const PORT_IN_USE: &str = "PortInUse";
@@ -88,7 +88,7 @@ impl Outcome {
     fn of(service: &Service) -> Option<Self> {
         let condition = service.condition()?;
         let message = condition.message.clone();
-        Some(if condition.status == "True" {
+        Some(if condition.status == ConditionStatus::True {
             Self::Assigned {
                 ingress: service.ingress().to_vec(),
                 warning: (message != SERVED).then_some(message),

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::{
     failover,
-    model::{Condition, Meta},
+    model::{Condition, ConditionStatus, Meta},
 };
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -172,7 +172,10 @@ struct NodeAddress {
 impl From<NodeFields> for Node {
     fn from(NodeFields { metadata, status }: NodeFields) -> Self {
         let is_true = |kind: &str| {
-            status.conditions.iter().any(|one| one.r#type == kind && one.status == "True")
+            status
+                .conditions
+                .iter()
+                .any(|one| one.r#type == kind && one.status == ConditionStatus::True)
         };
         let of_type =
             |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);

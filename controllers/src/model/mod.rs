@@ -1,8 +1,13 @@
 //! Projections of API objects with only the fields that the controllers read, decoded once per
 //! change and shared.
 
+mod condition;
+pub mod condition_type;
+mod decode;
 mod pod;
 mod selector;
+mod strategy;
+mod template;
 mod workload;
 
 use std::{collections::BTreeMap, sync::LazyLock};
@@ -13,15 +18,21 @@ use kontiki_client::{
     reflector::ObjectKey,
 };
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::Value;
 
+pub(crate) use self::{
+    condition::skip_malformed,
+    decode::{is_zero, open_enum, or_default},
+};
 pub use self::{
+    condition::{Condition, ConditionStatus, conditions},
     pod::{
-        Container, ContainerStatus, Pod, PodIp, PodResourceClaim, PodSpec, PodStatus, Resources,
-        Terminated, Volume,
+        Container, ContainerStatus, Pod, PodIp, PodPhase, PodResourceClaim, PodSpec, PodStatus,
+        Resources, RestartPolicy, Terminated, Volume,
     },
-    selector::{Requirement, Selector},
-    workload::{ReplicationController, Workload, WorkloadSpec, conditions},
+    selector::{Operator, Requirement, Selector},
+    strategy::{IntOrString, Rounding, StrategyType, UpdateStrategy},
+    template::{AnyVolume, TemplateSpec},
+    workload::{ReplicationController, Workload, WorkloadSpec, WorkloadStatus},
 };
 
 pub type Labels = BTreeMap<String, String>;
@@ -90,21 +101,6 @@ fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 /// Truncates to whole seconds, the precision of API timestamps.
 pub fn second(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
-}
-
-/// Resolves an `IntOrString`: a number, or a percentage of `total` rounded up or down.
-pub fn scaled_int_or_percent(value: &Value, total: i64, up: bool, default: i64) -> i64 {
-    if let Some(number) = value.as_i64() {
-        return number;
-    }
-    let percent = value
-        .as_str()
-        .and_then(|text| text.strip_suffix('%'))
-        .and_then(|text| text.parse::<i64>().ok());
-    percent.map_or(
-        default,
-        |percent| if up { (percent * total + 99) / 100 } else { percent * total / 100 },
-    )
 }
 
 /// An API object with metadata.
@@ -177,28 +173,4 @@ impl Meta {
 #[serde(default)]
 pub struct Bare {
     pub metadata: Meta,
-}
-
-/// A status condition, with the union of the fields that different kinds use.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Condition {
-    pub r#type: String,
-    /// `True`, `False` or `Unknown`.
-    pub status: String,
-    /// When the status last changed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_transition_time: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_update_time: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_heartbeat_time: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_probe_time: Option<Timestamp>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub observed_generation: Option<i64>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub reason: String,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub message: String,
 }

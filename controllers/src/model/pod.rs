@@ -11,7 +11,7 @@ use kontiki_client::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::{Condition, Meta, Object, exact, shared};
+use super::{Condition, ConditionStatus, Meta, Object, Operator, condition_type, exact, shared};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -28,8 +28,7 @@ pub struct PodSpec {
     pub hostname: String,
     /// The headless Service that provides the pod's DNS subdomain.
     pub subdomain: String,
-    /// `Always`, `OnFailure` or `Never`.
-    pub restart_policy: String,
+    pub restart_policy: RestartPolicy,
     #[serde(deserialize_with = "shared")]
     pub containers: Shared<Vec<Container>>,
     /// Includes sidecars.
@@ -77,9 +76,27 @@ pub struct Container {
     pub name: String,
     #[serde(deserialize_with = "exact")]
     pub ports: Vec<ContainerPort>,
-    /// `Always` makes an init container a sidecar.
-    pub restart_policy: String,
+    pub restart_policy: RestartPolicy,
     pub resources: Resources,
+}
+
+impl Container {
+    /// Whether an init container keeps running alongside the pod's regular containers.
+    #[must_use]
+    pub fn is_sidecar(&self) -> bool {
+        self.restart_policy == RestartPolicy::Always
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum RestartPolicy {
+    Always,
+    OnFailure,
+    Never,
+    /// Absent or unrecognized.
+    #[default]
+    #[serde(other)]
+    Unset,
 }
 
 /// Resource requests of a container or pod.
@@ -136,7 +153,7 @@ pub struct EphemeralSource {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct PodStatus {
-    pub phase: String,
+    pub phase: PodPhase,
     pub reason: String,
     #[serde(deserialize_with = "exact")]
     pub conditions: Vec<Shared<Condition>>,
@@ -152,6 +169,21 @@ pub struct PodStatus {
     pub resource_claim_statuses: Vec<PodResourceClaim>,
     /// The ResourceClaim that the scheduler created for the pod's extended resources.
     pub extended_resource_claim_status: Option<PodResourceClaim>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum PodPhase {
+    /// Absent or empty.
+    #[default]
+    #[serde(rename = "")]
+    Unset,
+    Pending,
+    Running,
+    Succeeded,
+    Failed,
+    /// Includes unrecognized phases.
+    #[serde(other)]
+    Unknown,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -282,8 +314,8 @@ impl Pod {
 
     /// When the pod became ready; `None` if it is not ready.
     pub fn ready_since(&self) -> Option<Timestamp> {
-        let ready = self.condition("Ready")?;
-        (ready.status == "True")
+        let ready = self.condition(condition_type::READY)?;
+        (ready.status == ConditionStatus::True)
             .then(|| ready.last_transition_time.unwrap_or(Timestamp::UNIX_EPOCH))
     }
 
@@ -293,7 +325,7 @@ impl Pod {
 
     /// Whether the pod is in a terminal phase.
     pub fn has_ended(&self) -> bool {
-        matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+        matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 
     /// Whether the pod counts as a replica: it is neither in a terminal phase nor terminating.
@@ -329,7 +361,9 @@ impl Pod {
             .flat_map(|terms| &terms.node_selector_terms)
             .flat_map(|term| &term.match_fields);
         let mut names = fields.filter(|field| {
-            field.key == "metadata.name" && field.operator == "In" && field.values.len() == 1
+            field.key == "metadata.name"
+                && field.operator == Operator::In
+                && field.values.len() == 1
         });
         names.next().map_or("", |field| &field.values[0])
     }
@@ -372,11 +406,7 @@ impl Pod {
     /// When the last container terminated. Falls back to when the pod became unready, then to when
     /// its deletion was requested, then to its creation time.
     pub fn finished_at(&self) -> Timestamp {
-        let beside = self
-            .spec
-            .init_containers
-            .iter()
-            .filter(|container| container.restart_policy == "Always");
+        let beside = self.spec.init_containers.iter().filter(|container| container.is_sidecar());
         let beside: Vec<_> = beside.map(|container| &container.name).collect();
         let init = self
             .status
@@ -389,7 +419,9 @@ impl Pod {
         });
         let latest = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max());
         let unready = || {
-            let ready = self.condition("Ready").filter(|ready| ready.status == "False")?;
+            let ready = self
+                .condition(condition_type::READY)
+                .filter(|ready| ready.status == ConditionStatus::False)?;
             ready.last_transition_time
         };
         let deleted = || {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Labels;
+use super::{Labels, open_enum};
 
 /// A label selector. An empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,22 +19,25 @@ pub struct Selector {
 #[serde(default)]
 pub struct Requirement {
     pub key: String,
-    /// `In`, `NotIn`, `Exists` or `DoesNotExist`.
-    pub operator: String,
+    pub operator: Operator,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<String>,
+}
+
+open_enum! {
+    Operator { In, NotIn, Exists, DoesNotExist }
 }
 
 impl Requirement {
     /// Whether a label's value (`None` if absent) satisfies the requirement.
     pub fn holds(&self, found: Option<&str>) -> bool {
         let within = || self.values.iter().any(|value| found == Some(value));
-        match self.operator.as_str() {
-            "In" => within(),
-            "NotIn" => !within(),
-            "Exists" => found.is_some(),
-            "DoesNotExist" => found.is_none(),
-            _ => false,
+        match self.operator {
+            Operator::In => within(),
+            Operator::NotIn => !within(),
+            Operator::Exists => found.is_some(),
+            Operator::DoesNotExist => found.is_none(),
+            Operator::Other(_) => false,
         }
     }
 }

@@ -1,11 +1,12 @@
 //! The projection of workloads with interchangeable pods: ReplicaSets, ReplicationControllers and
 //! Deployments.
 
-use jiff::Timestamp;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value, json};
 
-use super::{Condition, Meta, Object, Selector};
+use super::{
+    Condition, Meta, Object, Selector, UpdateStrategy, is_zero, or_default, skip_malformed,
+};
 
 /// A ReplicaSet, ReplicationController or Deployment. The pod template is kept in full, because the
 /// controller copies it into the objects that it creates.
@@ -14,7 +15,8 @@ use super::{Condition, Meta, Object, Selector};
 pub struct Workload {
     pub metadata: Meta,
     pub spec: WorkloadSpec,
-    pub status: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub status: WorkloadStatus,
 }
 
 /// The spec of a ReplicaSet or Deployment.
@@ -28,7 +30,8 @@ pub struct WorkloadSpec {
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
     /// A Deployment's rollout strategy.
-    pub strategy: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub strategy: UpdateStrategy,
     /// Number of old ReplicaSets to keep.
     pub revision_history_limit: Option<i64>,
     /// Seconds within which a rollout must make progress.
@@ -36,26 +39,38 @@ pub struct WorkloadSpec {
     pub paused: bool,
 }
 
+/// The status of a ReplicaSet, ReplicationController or Deployment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct WorkloadStatus {
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub observed_generation: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub fully_labeled_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub updated_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub ready_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub available_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub unavailable_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub collision_count: i64,
+    /// Reported even when zero.
+    #[serde(deserialize_with = "or_default")]
+    pub terminating_replicas: Option<i64>,
+    #[serde(deserialize_with = "skip_malformed", skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+}
+
 impl Workload {
-    /// An integer field of the status; 0 if absent.
-    pub fn count(&self, name: &str) -> i64 {
-        self.status[name].as_i64().unwrap_or(0)
-    }
-
-    pub fn conditions(&self) -> Vec<Condition> {
-        conditions(&self.status)
-    }
-
     /// Whether the selector selects these labels.
     pub fn selects(&self, labels: &super::Labels) -> bool {
         self.spec.selector.as_ref().is_some_and(|selector| selector.matches(labels))
     }
-}
-
-/// Decodes `status.conditions`, skipping malformed entries.
-pub fn conditions(status: &Value) -> Vec<Condition> {
-    let list = status["conditions"].as_array().into_iter().flatten();
-    list.filter_map(|condition| Condition::deserialize(condition).ok()).collect()
 }
 
 /// A ReplicationController: a ReplicaSet whose selector is a plain map of labels.
@@ -77,42 +92,5 @@ impl<'de> Deserialize<'de> for ReplicationController {
 impl Object for ReplicationController {
     fn metadata(&self) -> &Meta {
         &self.0.metadata
-    }
-}
-
-impl Condition {
-    /// Adds or updates the condition of a type. The transition time changes only if the status
-    /// does.
-    pub fn set(
-        list: &mut Vec<Self>,
-        kind: &str,
-        status: &str,
-        reason: &str,
-        message: impl Into<String>,
-        now: Timestamp,
-    ) {
-        let message = message.into();
-        match list.iter_mut().find(|condition| condition.r#type == kind) {
-            Some(old) => {
-                if old.status != status {
-                    old.last_transition_time = Some(super::second(now));
-                }
-                (old.status, old.reason, old.message) =
-                    (status.to_owned(), reason.to_owned(), message);
-            }
-            None => list.push(Self {
-                r#type: kind.to_owned(),
-                status: status.to_owned(),
-                reason: reason.to_owned(),
-                message,
-                last_transition_time: Some(super::second(now)),
-                ..Self::default()
-            }),
-        }
-    }
-
-    /// Whether the condition of this type has status `True`.
-    pub fn is_true(list: &[Self], kind: &str) -> bool {
-        list.iter().any(|condition| condition.r#type == kind && condition.status == "True")
     }
 }

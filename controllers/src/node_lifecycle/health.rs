@@ -7,7 +7,7 @@ use kontiki_api::taint::{NO_EXECUTE, NO_SCHEDULE, Taint};
 use tokio::time::Instant;
 
 use super::{Lease, Node};
-use crate::model::{Condition, second};
+use crate::model::{Condition, ConditionStatus, condition_type, second};
 
 /// Taint of a node whose Ready condition is `False`.
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -16,7 +16,8 @@ pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
 /// Conditions that the kubelet maintains, and that go stale when its heartbeats stop.
-const KEPT_BY_KUBELET: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+const KEPT_BY_KUBELET: [&str; 4] =
+    [condition_type::READY, "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// Conditions that prevent scheduling, and their taints.
 const PRESSURES: [(&str, &str); 4] = [
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
@@ -38,7 +39,8 @@ impl Heartbeat {
     /// Updates the heartbeat from the node and its Lease.
     pub fn after(before: Option<Self>, node: &Node, lease: Option<&Lease>, now: Instant) -> Self {
         let renewed = lease.and_then(|lease| lease.spec.renew_time);
-        let heartbeat = node.condition("Ready").and_then(|ready| ready.last_heartbeat_time);
+        let heartbeat =
+            node.condition(condition_type::READY).and_then(|ready| ready.last_heartbeat_time);
         match before {
             Some(before) if before.renewed == renewed && before.heartbeat == heartbeat => before,
             _ => Self { renewed, heartbeat, seen_at: now },
@@ -57,16 +59,16 @@ pub fn unknown(node: &Node, now: Timestamp) -> Option<Vec<Condition>> {
     let mut conditions = node.status.conditions.clone();
     for kind in KEPT_BY_KUBELET {
         match conditions.iter_mut().find(|condition| condition.r#type == kind) {
-            Some(condition) if condition.status == "Unknown" => {}
+            Some(condition) if condition.status == ConditionStatus::Unknown => {}
             Some(condition) => {
-                condition.status = "Unknown".to_owned();
+                condition.status = ConditionStatus::Unknown;
                 condition.reason = "NodeStatusUnknown".to_owned();
                 condition.message = "Kubelet stopped posting node status.".to_owned();
                 condition.last_transition_time = Some(second(now));
             }
             None => conditions.push(Condition {
                 r#type: kind.to_owned(),
-                status: "Unknown".to_owned(),
+                status: ConditionStatus::Unknown,
                 reason: "NodeStatusNeverUpdated".to_owned(),
                 message: "Kubelet never posted node status.".to_owned(),
                 last_heartbeat_time: node.metadata.creation_timestamp,
@@ -102,15 +104,15 @@ pub enum Eviction {
 pub fn taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option<Vec<Taint>> {
     // A node that has never posted a Ready condition is not treated as unready until its grace
     // period expires.
-    let unready = match node.condition("Ready").map(|ready| ready.status.as_str()) {
-        None | Some("True") => None,
-        Some("Unknown") => Some(UNREACHABLE),
+    let unready = match node.condition(condition_type::READY).map(|ready| &ready.status) {
+        None | Some(ConditionStatus::True) => None,
+        Some(ConditionStatus::Unknown) => Some(UNREACHABLE),
         Some(_) => Some(NOT_READY),
     };
     let mut wanted: Vec<Taint> =
         unready.map(|key| Taint::new(key, NO_SCHEDULE)).into_iter().collect();
     for (kind, key) in PRESSURES {
-        if node.condition(kind).is_some_and(|condition| condition.status == "True") {
+        if node.condition(kind).is_some_and(|condition| condition.status == ConditionStatus::True) {
             wanted.push(Taint::new(key, NO_SCHEDULE));
         }
     }
@@ -224,7 +226,7 @@ mod tests {
         let mut full = node("True", json!({}));
         full.status.conditions.push(Condition {
             r#type: "DiskPressure".into(),
-            status: "True".into(),
+            status: ConditionStatus::True,
             ..Condition::default()
         });
         assert_eq!(

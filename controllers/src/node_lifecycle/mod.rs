@@ -34,7 +34,7 @@ use self::{
 };
 use crate::{
     context::context,
-    model::{Condition, Meta, Pod, objects, second},
+    model::{Condition, ConditionStatus, Meta, Pod, condition_type, objects, or_default, second},
     pod_control::reference,
     run::{self, Reconciled, ignore_not_found},
 };
@@ -85,8 +85,20 @@ struct Address {
 }
 
 fn kubelet_port<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<u16, D::Error> {
-    Ok(u16::deserialize(&Value::deserialize(deserializer)?["kubeletEndpoint"]["Port"])
-        .unwrap_or_default())
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "camelCase")]
+    struct DaemonEndpoints {
+        kubelet_endpoint: DaemonEndpoint,
+    }
+
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct DaemonEndpoint {
+        port: u16,
+    }
+
+    let endpoints: DaemonEndpoints = or_default(deserializer)?;
+    Ok(endpoints.kubelet_endpoint.port)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -126,7 +138,9 @@ impl Node {
 
     /// Whether the node is not ready or unreachable, and has the out-of-service taint.
     pub fn is_out_of_service(&self) -> bool {
-        let unready = self.condition("Ready").is_none_or(|ready| ready.status != "True");
+        let unready = self
+            .condition(condition_type::READY)
+            .is_none_or(|ready| ready.status != ConditionStatus::True);
         (unready || self.condition(crate::failover::CONDITION).is_some())
             && self.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     }
@@ -196,7 +210,8 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         }
         return Ok(None);
     };
-    let (now, tick) = (Timestamp::now(), Instant::now());
+    let now = Timestamp::now();
+    let tick = Instant::now();
     let lease = context.leases.get("kube-node-lease", &key.name);
     let (heartbeat, is_new) = {
         let mut nodes = state.nodes.lock();
@@ -233,7 +248,9 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         return Ok(Some(SOON));
     }
     // A node without a Ready condition must not use up the eviction rate limit.
-    let unready = node.condition("Ready").is_some_and(|ready| ready.status != "True");
+    let unready = node
+        .condition(condition_type::READY)
+        .is_some_and(|ready| ready.status != ConditionStatus::True);
     let rates = &context.options.eviction_rates;
     let eviction = if unready {
         state.limiter.lock().eviction(rates, &node, || context.nodes.list(), now)
@@ -250,7 +267,10 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         }
         return Ok(Some(SOON));
     }
-    if node.condition("Ready").is_some_and(|ready| ready.status == "Unknown") {
+    if node
+        .condition(condition_type::READY)
+        .is_some_and(|ready| ready.status == ConditionStatus::Unknown)
+    {
         for pod in context.pods.on_node(&key.name).iter().filter(|pod| pod.is_ready()) {
             not_ready(&context, pod, now).await?;
         }
@@ -278,8 +298,10 @@ fn record_event(context: &Context, name: &str, uid: String, reason: &str, words:
 /// Marks a pod on an unreachable node as not ready, which removes it from its Services.
 async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), Error> {
     let mut conditions = pod.status.conditions.clone();
-    for condition in conditions.iter_mut().filter(|condition| condition.r#type == "Ready") {
-        condition.status = "False".to_owned();
+    for condition in
+        conditions.iter_mut().filter(|condition| condition.r#type == condition_type::READY)
+    {
+        condition.status = ConditionStatus::False;
         condition.last_transition_time = Some(second(now));
     }
     let meta = &pod.metadata;

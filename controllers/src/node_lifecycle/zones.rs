@@ -16,6 +16,7 @@ use super::{
     Node,
     health::{self, Eviction},
 };
+use crate::model::{ConditionStatus, condition_type};
 
 /// Node eviction rate limits, named after kube-controller-manager's flags.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -99,7 +100,9 @@ impl Counts {
         let mut counts = Self { at: now, ..Self::default() };
         for node in nodes {
             let is_unready = silent.contains(&node.metadata.name)
-                || node.condition("Ready").is_none_or(|ready| ready.status != "True");
+                || node
+                    .condition(condition_type::READY)
+                    .is_none_or(|ready| ready.status != ConditionStatus::True);
             if is_unready {
                 counts.unready.insert(node.metadata.name.clone());
             }

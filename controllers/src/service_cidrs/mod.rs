@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     conditional_write::write_status,
     context::context,
-    model::{Condition, Meta, conditions, objects},
+    model::{Condition, ConditionStatus, Meta, conditions, objects},
     run::{self, Reconciled, ignore_not_found},
 };
 
@@ -174,7 +174,14 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         }
         let words = "There are still IPAddresses referencing the ServiceCIDR, please remove them \
                      or create a new ServiceCIDR";
-        Condition::set(&mut found, "Ready", "False", "Terminating", words, Timestamp::now());
+        Condition::set(
+            &mut found,
+            "Ready",
+            ConditionStatus::False,
+            "Terminating",
+            words,
+            Timestamp::now(),
+        );
         let want = json!({ "conditions": found });
         write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &want).await?;
         return Ok(Some(REQUEUE_DELAY));
@@ -187,7 +194,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     Condition::set(
         &mut found,
         "Ready",
-        "True",
+        ConditionStatus::True,
         "",
         "Kubernetes Service CIDR is ready",
         Timestamp::now(),

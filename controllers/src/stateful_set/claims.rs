@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
+use kontiki_api::resources::{PODS, STATEFUL_SETS};
 use serde_json::{Value, json};
 
-use super::{StatefulSet, plan::ordinal};
+use super::{Retention, StatefulSet, plan::ordinal};
 use crate::{
     model::{Meta, OwnerReference, Pod},
     volume::Claim,
@@ -89,9 +90,9 @@ pub fn obstacle(
     now: Timestamp,
 ) -> Option<Obstacle> {
     let pod = format!("{}-{number}", set.metadata.name);
-    let of_a_pod = |owner: &OwnerReference| owner.kind == "Pod" && owner.name == pod;
+    let of_a_pod = |owner: &OwnerReference| owner.kind == PODS.kind && owner.name == pod;
     let found: Vec<_> = names(set, number).filter_map(|(name, _)| claims(&name)).collect();
-    if set.spec.retention("whenScaled") == "Delete"
+    if set.spec.persistent_volume_claim_retention_policy.when_scaled == Retention::Delete
         && found.iter().any(|claim| claim.metadata.owner_references.iter().any(of_a_pod))
     {
         return Some(Obstacle::Stale);
@@ -128,11 +129,12 @@ fn controller(meta: &Meta, api_version: &str, kind: &str) -> OwnerReference {
 /// pod with the same name.
 pub fn has_other_controller(set: &StatefulSet, pod: &Pod, claim: &Meta) -> bool {
     let is_other = |owner: &OwnerReference| {
-        let own = [("StatefulSet", &set.metadata), ("Pod", &pod.metadata)];
+        let own = [(STATEFUL_SETS.kind, &set.metadata), (PODS.kind, &pod.metadata)];
         let own = own.into_iter().find(|(kind, meta)| is_like(owner, kind, meta));
         own.map_or(owner.controller == Some(true), |(_, meta)| owner.uid != meta.uid)
     };
-    ["whenDeleted", "whenScaled"].iter().any(|when| set.spec.retention(when) == "Delete")
+    let policy = set.spec.persistent_volume_claim_retention_policy;
+    [policy.when_deleted, policy.when_scaled].contains(&Retention::Delete)
         && claim.owner_references.iter().any(is_other)
 }
 
@@ -141,7 +143,7 @@ pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerRef
     let set_meta = &set.metadata;
     let pod_meta = &pod.metadata;
     let ours = |owner: &OwnerReference| {
-        is_like(owner, "StatefulSet", set_meta) || is_like(owner, "Pod", pod_meta)
+        is_like(owner, STATEFUL_SETS.kind, set_meta) || is_like(owner, PODS.kind, pod_meta)
     };
     let (own, mut others): (Vec<_>, Vec<_>) =
         claim.owner_references.iter().cloned().partition(ours);
@@ -151,15 +153,14 @@ pub fn owners(set: &StatefulSet, pod: &Pod, claim: &Meta) -> Option<Vec<OwnerRef
         // garbage-collected with that owner.
         return None;
     }
-    let deleted = set.spec.retention("whenDeleted") == "Delete";
-    let scaled = set.spec.retention("whenScaled") == "Delete";
+    let policy = set.spec.persistent_volume_claim_retention_policy;
     let condemned =
         ordinal(&set_meta.name, &pod_meta.name).is_none_or(|number| !set.spec.has(number));
     if !has_other_controller(set, pod, claim) {
-        if scaled && condemned {
-            others.push(controller(pod_meta, "v1", "Pod"));
-        } else if deleted {
-            others.push(controller(set_meta, "apps/v1", "StatefulSet"));
+        if policy.when_scaled == Retention::Delete && condemned {
+            others.push(controller(pod_meta, "v1", PODS.kind));
+        } else if policy.when_deleted == Retention::Delete {
+            others.push(controller(set_meta, "apps/v1", STATEFUL_SETS.kind));
         }
     }
     let uids = |owners: &[OwnerReference]| {

@@ -17,15 +17,18 @@ use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use kontiki_client::{DeleteOptions, Error, Patch, events::EventType, reflector::ObjectKey};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use self::plan::{Action, Observed, POD_NAME};
+use self::{
+    plan::{Action, Observed, POD_NAME},
+    status::RevisionNames,
+};
 use crate::{
     context::context,
     indexers,
-    model::{Meta, Pod, Selector, objects},
+    model::{Meta, Pod, Selector, UpdateStrategy, is_zero, objects, or_default},
     pod_control::{self, Owner, from_template},
     revisions::{self, History, REVISION_HASH},
     run::{self, Reconciled, ignore_not_found, wait_for_cache},
@@ -43,7 +46,8 @@ const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
 pub struct StatefulSet {
     pub metadata: Meta,
     pub spec: StatefulSetSpec,
-    pub status: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub status: StatefulSetStatus,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -56,31 +60,83 @@ pub struct StatefulSetSpec {
     pub volume_claim_templates: Vec<Value>,
     /// The headless Service that provides the pods' DNS names.
     pub service_name: String,
-    /// `OrderedReady` or `Parallel`.
-    pub pod_management_policy: String,
-    pub update_strategy: Value,
+    pub pod_management_policy: PodManagementPolicy,
+    #[serde(deserialize_with = "or_default")]
+    pub update_strategy: UpdateStrategy,
     /// Number of old revisions to keep; 10 if absent.
     pub revision_history_limit: Option<i64>,
     /// Seconds until a ready pod counts as available.
     pub min_ready_seconds: i64,
-    pub persistent_volume_claim_retention_policy: Value,
-    pub ordinals: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub persistent_volume_claim_retention_policy: RetentionPolicy,
+    #[serde(deserialize_with = "or_default")]
+    pub ordinals: Ordinals,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum PodManagementPolicy {
+    Parallel,
+    #[default]
+    #[serde(other)]
+    OrderedReady,
+}
+
+/// What happens to PVCs when the set is deleted or scaled down.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RetentionPolicy {
+    #[serde(deserialize_with = "or_default")]
+    pub when_deleted: Retention,
+    #[serde(deserialize_with = "or_default")]
+    pub when_scaled: Retention,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+pub enum Retention {
+    Delete,
+    #[default]
+    #[serde(other)]
+    Retain,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct Ordinals {
+    pub start: i64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct StatefulSetStatus {
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub observed_generation: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub ready_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub available_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub current_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub updated_replicas: i64,
+    #[serde(deserialize_with = "or_default", skip_serializing_if = "is_zero")]
+    pub collision_count: i64,
+    #[serde(deserialize_with = "or_default")]
+    pub current_revision: String,
+    #[serde(deserialize_with = "or_default")]
+    pub update_revision: String,
 }
 
 impl StatefulSetSpec {
-    /// The first ordinal.
-    pub fn start(&self) -> i64 {
-        self.ordinals["start"].as_i64().unwrap_or(0)
-    }
-
     /// Whether an ordinal is in the desired range.
     pub fn has(&self, number: i64) -> bool {
-        (self.start()..self.start() + self.replicas).contains(&number)
+        (self.ordinals.start..self.ordinals.start + self.replicas).contains(&number)
     }
 
-    /// `Retain` or `Delete` for `whenDeleted` or `whenScaled`.
-    pub fn retention(&self, when: &str) -> &str {
-        self.persistent_volume_claim_retention_policy[when].as_str().unwrap_or("Retain")
+    #[must_use]
+    pub fn is_parallel(&self) -> bool {
+        self.pod_management_policy == PodManagementPolicy::Parallel
     }
 }
 
@@ -108,16 +164,10 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let Some(selector) = &set.spec.selector else { return Ok(None) };
     let meta = &set.metadata;
     if meta.is_deleted() {
-        let named = |field: &str| set.status[field].as_str().unwrap_or_default();
-        let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
-        report(
-            &context,
-            &set,
-            (named("currentRevision"), named("updateRevision")),
-            collisions,
-            false,
-        )
-        .await?;
+        let status = &set.status;
+        let names =
+            RevisionNames { current: &status.current_revision, update: &status.update_revision };
+        report(&context, &set, names, status.collision_count, false).await?;
         return Ok(None);
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
@@ -125,7 +175,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         is_member(&set, &pod.metadata)
     });
     let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?;
-    let collisions = set.status["collisionCount"].as_i64().unwrap_or(0);
+    let collisions = set.status.collision_count;
     let history = revisions::sync(
         &context,
         &context.controller_revisions,
@@ -138,7 +188,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     .await?;
     let Some(history) = history else { return Ok(None) };
     let update = history.update.metadata.name.clone();
-    let current = set.status["currentRevision"].as_str().and_then(|name| history.named(name));
+    let current = history.named(&set.status.current_revision);
     let current = current.map_or_else(|| update.clone(), |revision| revision.metadata.name.clone());
     let claims = |name: &str| context.claims.get(&key.namespace, name);
     let now = Timestamp::now();
@@ -152,9 +202,10 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     };
     let plan = plan::plan(&observed);
     let acted = act(&context, &set, owner, &history, plan.actions).await;
+    let names = RevisionNames { current: &current, update: &update };
     let (status, deferred) =
-        report(&context, &set, (&current, &update), history.collisions, acted.is_ok()).await?;
-    let complete = status["currentRevision"] == update;
+        report(&context, &set, names, history.collisions, acted.is_ok()).await?;
+    let complete = status.current_revision == update;
     match acted {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
         acted => acted?,
@@ -176,19 +227,20 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 async fn report(
     context: &Context,
     set: &StatefulSet,
-    names: (&str, &str),
+    names: RevisionNames<'_>,
     collisions: i64,
     may_defer: bool,
-) -> Result<(Value, Option<std::time::Duration>), Error> {
+) -> Result<(StatefulSetStatus, Option<std::time::Duration>), Error> {
     let meta = &set.metadata;
     let pods = indexers::owned(&context.pods, meta);
     let status =
         status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
+    let current_status = json!(set.status);
     let deferred = context
         .progress
-        .defer(&meta.uid, &set.status, &status, set.spec.replicas)
+        .defer(&meta.uid, &current_status, &status, set.spec.replicas)
         .filter(|_| may_defer);
-    if deferred.is_none() && status::differs(&set.status, &status) {
+    if deferred.is_none() && status::differs(&current_status, &status) {
         let patch = json!({
             "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
             "status": status,
@@ -202,7 +254,7 @@ async fn report(
         );
         ignore_not_found(written.await)?;
     }
-    Ok((status, deferred))
+    Ok((StatefulSetStatus::deserialize(status).unwrap_or_default(), deferred))
 }
 
 async fn act(
@@ -212,7 +264,7 @@ async fn act(
     history: &History,
     actions: Vec<Action>,
 ) -> Result<(), Error> {
-    for batch in plan::batches(actions, set.spec.pod_management_policy == "Parallel") {
+    for batch in plan::batches(actions, set.spec.is_parallel()) {
         let steps = batch.into_iter().map(|action| step(context, set, owner, history, action));
         futures::future::join_all(steps).await.into_iter().collect::<Result<(), _>>()?;
     }

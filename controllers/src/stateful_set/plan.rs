@@ -12,7 +12,7 @@ use super::{
     claims::{self, Obstacle},
 };
 use crate::{
-    model::{Pod, scaled_int_or_percent},
+    model::{Pod, PodPhase, Rounding, StrategyType},
     pod_control::BURST_MAX,
     revisions::REVISION_HASH,
     run::sooner,
@@ -76,7 +76,7 @@ impl Observed<'_> {
     fn health(&self, pod: &Pod) -> Health {
         Health {
             ending: pod.metadata.is_deleted(),
-            available: pod.status.phase == "Running"
+            available: pod.status.phase == PodPhase::Running
                 && pod.is_available(self.set.spec.min_ready_seconds, self.now),
         }
     }
@@ -91,13 +91,13 @@ impl Observed<'_> {
     /// The revision from which to create a missing pod.
     fn revision_of(&self, ordinal: i64) -> &str {
         let spec = &self.set.spec;
-        let rolling = &spec.update_strategy["rollingUpdate"];
-        let from_start = ordinal - spec.start();
-        let old = if rolling.is_object() {
-            from_start < rolling["partition"].as_i64().unwrap_or(0)
+        let strategy = &spec.update_strategy;
+        let from_start = ordinal - spec.ordinals.start;
+        let old = if strategy.rolling_update.is_some() {
+            from_start < strategy.partition()
         } else {
-            spec.update_strategy["type"] == "RollingUpdate"
-                && from_start < self.set.status["currentReplicas"].as_i64().unwrap_or(0)
+            strategy.r#type == StrategyType::RollingUpdate
+                && from_start < self.set.status.current_replicas
         };
         if old { self.current } else { self.update }
     }
@@ -110,7 +110,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     if set.metadata.is_deleted() {
         return plan;
     }
-    let range = set.spec.start()..set.spec.start() + set.spec.replicas;
+    let range = set.spec.ordinals.start..set.spec.ordinals.start + set.spec.replicas;
     let numbered =
         |pod: &Arc<Pod>| Some((ordinal(&set.metadata.name, &pod.metadata.name)?, Arc::clone(pod)));
     let (kept, condemned): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -131,7 +131,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
         .filter_map(|pod| pod.available_in(set.spec.min_ready_seconds, seen.now))
         .min()
         .map(Duration::from_secs);
-    let ordered = set.spec.pod_management_policy != "Parallel";
+    let ordered = !set.spec.is_parallel();
     for (number, pod) in &wanted {
         if plan_ordinal(seen, &mut plan, *number, pod.as_ref()) && ordered {
             return plan;
@@ -145,7 +145,7 @@ pub fn plan(seen: &Observed<'_>) -> Plan {
     if scale_down(seen, &mut plan, &wanted, &condemned, ordered) && ordered {
         return plan;
     }
-    if is_complete && set.spec.update_strategy["type"] != "OnDelete" {
+    if is_complete && set.spec.update_strategy.r#type != StrategyType::OnDelete {
         update(seen, &mut plan, &wanted);
     }
     plan
@@ -174,11 +174,11 @@ fn plan_ordinal(seen: &Observed<'_>, plan: &mut Plan, number: i64, pod: Option<&
         }
         return true;
     }
-    if pod.status.phase == "Pending" && claims::are_missing(seen.set, number, seen.claims) {
+    if pod.status.phase == PodPhase::Pending && claims::are_missing(seen.set, number, seen.claims) {
         plan.actions.push(Action::Claims(Arc::clone(pod)));
     }
     let is_well = !health.ending && health.available;
-    if !is_well && seen.set.spec.pod_management_policy != "Parallel" {
+    if !is_well && !seen.set.spec.is_parallel() {
         return true;
     }
     let named = pod.metadata.label(POD_NAME) == pod.metadata.name;
@@ -227,8 +227,8 @@ fn scale_down(
 /// unavailable pods in the whole set stays within that limit.
 fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Arc<Pod>>>) {
     let spec = &seen.set.spec;
-    let rolling = &spec.update_strategy["rollingUpdate"];
-    let allowed = scaled_int_or_percent(&rolling["maxUnavailable"], spec.replicas, false, 1).max(1);
+    let strategy = &spec.update_strategy;
+    let allowed = strategy.max_unavailable(spec.replicas, Rounding::Down).unwrap_or(1).max(1);
     let available = wanted.values().filter(|pod| !seen.is_unavailable(pod.as_ref())).count();
     let mut unavailable = spec.replicas - i64::try_from(available).unwrap_or(i64::MAX);
     let is_outdated = |pod: &&Arc<Pod>| {
@@ -237,8 +237,7 @@ fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Ar
             && !pod.has_ended()
     };
     let mut in_progress = 0;
-    for (_, pod) in wanted.range(spec.start() + rolling["partition"].as_i64().unwrap_or(0)..).rev()
-    {
+    for (_, pod) in wanted.range(spec.ordinals.start + strategy.partition()..).rev() {
         let is_available = !seen.is_unavailable(pod.as_ref());
         let Some(pod) = pod.as_ref().filter(is_outdated) else {
             in_progress += i64::from(!is_available);
@@ -248,7 +247,8 @@ fn update(seen: &Observed<'_>, plan: &mut Plan, wanted: &BTreeMap<i64, Option<Ar
             return;
         }
         plan.actions.push(Action::Delete(Arc::clone(pod)));
-        (in_progress, unavailable) = (in_progress + 1, unavailable + i64::from(is_available));
+        in_progress += 1;
+        unavailable += i64::from(is_available);
     }
 }
 

@@ -4,13 +4,25 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::StatefulSet;
-use crate::{model::Pod, revisions::REVISION_HASH};
+use crate::{
+    model::{Pod, PodPhase, StrategyType},
+    revisions::REVISION_HASH,
+};
+
+/// Names of ControllerRevisions.
+#[derive(Clone, Copy)]
+pub struct RevisionNames<'a> {
+    /// The revision that a rollout starts from.
+    pub current: &'a str,
+    /// The revision being rolled out.
+    pub update: &'a str,
+}
 
 /// Computes the status from the set's pods.
 pub fn status<'a>(
     set: &StatefulSet,
     pods: impl Iterator<Item = &'a Pod>,
-    (current, update): (&str, &str),
+    RevisionNames { current, update }: RevisionNames<'_>,
     collisions: i64,
     now: Timestamp,
 ) -> Value {
@@ -21,7 +33,7 @@ pub fn status<'a>(
     let mut new = 0;
     for pod in pods {
         replicas += 1;
-        if pod.status.phase == "Running" && pod.is_ready() {
+        if pod.status.phase == PodPhase::Running && pod.is_ready() {
             ready += 1;
             available += i64::from(pod.is_available(set.spec.min_ready_seconds, now));
         }
@@ -32,7 +44,7 @@ pub fn status<'a>(
         }
     }
     let wanted = set.spec.replicas;
-    let rolling = set.spec.update_strategy["type"] == "RollingUpdate";
+    let rolling = set.spec.update_strategy.r#type == StrategyType::RollingUpdate;
     let complete = rolling && new == wanted && ready == wanted && replicas == wanted;
     let (current, old) = if complete { (update, new) } else { (current, old) };
     let optional = |count: i64| if count > 0 { json!(count) } else { Value::Null };

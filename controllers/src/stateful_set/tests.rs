@@ -334,7 +334,13 @@ fn update_revision_becomes_current_revision_when_rollout_completes() {
     let set = set(2, json!({}));
     let of = |texts: &str| {
         let pods = pods(texts);
-        status::status(&set, pods.iter().map(AsRef::as_ref), ("a", "b"), 0, now())
+        status::status(
+            &set,
+            pods.iter().map(AsRef::as_ref),
+            status::RevisionNames { current: "a", update: "b" },
+            0,
+            now(),
+        )
     };
     let halfway = of("0:a+ 1:b+");
     assert_eq!(

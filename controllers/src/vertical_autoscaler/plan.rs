@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Settings;
-use crate::model::{Condition, Meta};
+use crate::model::{Condition, ConditionStatus, Meta, PodPhase};
 
 /// How long a resize may wait for capacity on its node before the pod is evicted.
 const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
@@ -33,7 +33,7 @@ pub struct Pod {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Status {
-    phase: String,
+    phase: PodPhase,
     start_time: Option<Timestamp>,
     conditions: Vec<Condition>,
     container_statuses: Vec<ContainerStatus>,
@@ -173,12 +173,13 @@ fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
 impl Pod {
     /// Whether the pod counts as a replica.
     pub fn is_active(&self) -> bool {
-        !self.metadata.is_deleted() && !matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
+        !self.metadata.is_deleted()
+            && !matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 
     /// Whether the pod is in the `Running` phase.
     pub fn is_running(&self) -> bool {
-        self.status.phase == "Running"
+        self.status.phase == PodPhase::Running
     }
 
     /// Whether the pod's Ready condition is true.
@@ -212,8 +213,11 @@ impl Pod {
     }
 
     fn has_failed_resize(&self, now: Timestamp) -> bool {
-        self.status.conditions.iter().filter(|condition| condition.status == "True").any(
-            |condition| {
+        self.status
+            .conditions
+            .iter()
+            .filter(|condition| condition.status == ConditionStatus::True)
+            .any(|condition| {
                 let age = condition
                     .last_transition_time
                     .map_or(Duration::ZERO, |since| elapsed(since, now));
@@ -223,8 +227,7 @@ impl Pod {
                     ("PodResizeInProgress", _) => age > IN_PROGRESS_TIMEOUT,
                     _ => false,
                 }
-            },
-        )
+            })
     }
 
     /// Whether at least one container meets all eviction requirements. Requests are read from the

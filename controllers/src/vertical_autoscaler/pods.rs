@@ -84,7 +84,7 @@ fn workload(context: &Context, namespace: &str, reference: &Reference) -> Option
         DAEMON_SETS => context
             .daemon_sets
             .get(namespace, name)
-            .map(|set| found(&set.metadata, set.status["desiredNumberScheduled"].as_i64())),
+            .map(|set| found(&set.metadata, set.status.desired_number_scheduled)),
         DEPLOYMENTS => context
             .deployments
             .get(namespace, name)

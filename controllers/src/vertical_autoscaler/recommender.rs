@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     conditional_write::write_status,
-    model::{Condition, Container, Meta, Pod, conditions},
+    model::{Condition, ConditionStatus, Container, Meta, Pod, PodPhase, conditions},
     pagination,
     run::{Reconciled, ignore_not_found},
 };
@@ -139,7 +139,7 @@ async fn read_metrics(
     namespace: &str,
     pods: &[Arc<Pod>],
 ) -> Result<Vec<PodMetrics>, Error> {
-    if !pods.iter().any(|pod| pod.status.phase == "Running") {
+    if !pods.iter().any(|pod| pod.status.phase == PodPhase::Running) {
         return Ok(Vec::new());
     }
     let params = ListParams { label_selector: pods::common_labels(pods), ..ListParams::default() };
@@ -231,11 +231,13 @@ fn status(
     let no_pods =
         (!has_pods).then(|| format!("No pods are controlled by {} {}", target.kind, target.name));
     let (provided, reason, message) = match (recommendations.is_empty(), &no_pods) {
-        (false, _) => ("True", "", ""),
-        (true, Some(message)) => ("False", "NoPodsMatched", message.as_str()),
-        (true, None) => {
-            ("False", "NoSamples", "No usage of a controlled resource has been observed yet")
-        }
+        (false, _) => (ConditionStatus::True, "", ""),
+        (true, Some(message)) => (ConditionStatus::False, "NoPodsMatched", message.as_str()),
+        (true, None) => (
+            ConditionStatus::False,
+            "NoSamples",
+            "No usage of a controlled resource has been observed yet",
+        ),
     };
     let mut list = conditions(&autoscaler.status);
     Condition::set(&mut list, "RecommendationProvided", provided, reason, message, now);
@@ -245,7 +247,9 @@ fn status(
         [("NoPodsMatched", no_pods), ("ConfigUnsupported", invalid), (CONFLICT, conflict)]
     {
         match message {
-            Some(message) => Condition::set(&mut list, kind, "True", kind, message, now),
+            Some(message) => {
+                Condition::set(&mut list, kind, ConditionStatus::True, kind, message, now)
+            }
             None => list.retain(|condition| condition.r#type != kind),
         }
     }

@@ -28,6 +28,7 @@ use super::{
 use crate::{
     conditional_write::{only_version, write_status},
     context::context,
+    model::{ConditionStatus, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Reconciled, ignore_not_found, wait_for_cache},
@@ -191,9 +192,10 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         return Ok(None);
     }
     let node = context.nodes.get("", meta.annotation(SELECTED_NODE));
-    let Some(node) =
-        node.filter(|node| node.condition("Ready").is_some_and(|ready| ready.status == "True"))
-    else {
+    let Some(node) = node.filter(|node| {
+        node.condition(condition_type::READY)
+            .is_some_and(|ready| ready.status == ConditionStatus::True)
+    }) else {
         fail(&format!("node {:?} is not ready", meta.annotation(SELECTED_NODE)));
         return refuse_node(&context, &claim).await;
     };

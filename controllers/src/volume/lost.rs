@@ -22,6 +22,7 @@ use super::{Claim, Volume, local};
 use crate::{
     conditional_write::write_status,
     context::context,
+    model::{ConditionStatus, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Reconciled},
@@ -64,7 +65,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 }
 
 fn is_ready(node: &Node) -> bool {
-    node.condition("Ready").is_some_and(|ready| ready.status == "True")
+    node.condition(condition_type::READY).is_some_and(|ready| ready.status == ConditionStatus::True)
 }
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::Settings;
-use crate::model::{ContainerStatus, Pod};
+use crate::model::{ConditionStatus, ContainerStatus, Pod, condition_type};
 
 /// Number of container exits, or of failed creation attempts, at which a revision counts as failed.
 const FAILURES_MAX: i64 = 3;
@@ -23,9 +23,28 @@ const RETRIED: [&str; 5] = [
 ];
 /// Termination reasons of a container that was lost with its node.
 const LOST: [&str; 2] = ["ContainerStatusUnknown", "Unknown"];
+const CRASH_LOOP_BACK_OFF: &str = "CrashLoopBackOff";
+const INVALID_IMAGE_NAME: &str = "InvalidImageName";
+const READINESS_GATES_NOT_READY: &str = "ReadinessGatesNotReady";
 
 /// Failed attempts to create a container, by pod name.
 pub type Attempts = HashMap<String, i64>;
+
+/// The fields of a pod's Event that [`count_attempts`] reads.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodEvent {
+    involved_object: InvolvedObject,
+    message: String,
+    count: Option<i64>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct InvolvedObject {
+    /// Identifies the container.
+    field_path: Option<String>,
+}
 
 /// Why a revision has failed.
 #[derive(Debug)]
@@ -57,15 +76,18 @@ pub fn healthy_for(pod: &Pod, now: Timestamp) -> Option<i64> {
 
 /// Whether the node controller, and not the kubelet, has made the pod unready.
 pub fn is_on_lost_node(pod: &Pod) -> bool {
-    let is_overridden = pod
-        .condition("Ready")
-        .is_some_and(|ready| ready.status != "True" && ready.reason != "ReadinessGatesNotReady");
-    is_overridden && pod.condition("ContainersReady").is_some_and(|ready| ready.status == "True")
+    let is_overridden = pod.condition(condition_type::READY).is_some_and(|ready| {
+        ready.status != ConditionStatus::True && ready.reason != READINESS_GATES_NOT_READY
+    });
+    is_overridden
+        && pod
+            .condition(condition_type::CONTAINERS_READY)
+            .is_some_and(|ready| ready.status == ConditionStatus::True)
 }
 
 /// Whether a container is in `CrashLoopBackOff`, which starts at its second exit.
 pub fn is_crashing(pod: &Pod) -> bool {
-    containers(pod).any(|container| waiting_reason(container) == "CrashLoopBackOff")
+    containers(pod).any(|container| waiting_reason(container) == CRASH_LOOP_BACK_OFF)
 }
 
 /// Whether the pod has a container that the kubelet has failed to create.
@@ -76,13 +98,13 @@ pub fn is_retrying(pod: &Pod) -> bool {
 /// Counts failed creation attempts per container from a pod's `Failed` events, and returns the
 /// highest count. The pod's status cannot be used: it has no such count, and keeps the waiting
 /// reason even during a slow retry that succeeds.
-pub fn count_attempts(events: &[Value]) -> i64 {
+pub fn count_attempts(events: &[PodEvent]) -> i64 {
     let mut by_container = HashMap::new();
     for event in events {
-        let message = event["message"].as_str().unwrap_or_default();
+        let message = &event.message;
         if message.starts_with("Error: ") && message != "Error: ImagePullBackOff" {
-            *by_container.entry(event["involvedObject"]["fieldPath"].as_str()).or_default() +=
-                event["count"].as_i64().unwrap_or(1);
+            *by_container.entry(&event.involved_object.field_path).or_default() +=
+                event.count.unwrap_or(1);
         }
     }
     by_container.into_values().max().unwrap_or(0)
@@ -101,11 +123,11 @@ pub fn failure(
     let attempts = attempts.get(name).copied().unwrap_or(0);
     let of_container = |container: &ContainerStatus| {
         let (reason, problem) = match waiting_reason(container) {
-            reason @ "InvalidImageName" => (reason, "has an invalid image name".to_owned()),
+            reason @ INVALID_IMAGE_NAME => (reason, "has an invalid image name".to_owned()),
             reason if RETRIED.contains(&reason) && attempts >= FAILURES_MAX => {
                 (reason, format!("could not be created in {attempts} attempts ({reason})"))
             }
-            _ => ("CrashLoopBackOff", crash_loop(container, settings, now)?),
+            _ => (CRASH_LOOP_BACK_OFF, crash_loop(container, settings, now)?),
         };
         Some(Failure {
             reason: reason.to_owned(),
@@ -129,7 +151,7 @@ fn crash_loop(container: &ContainerStatus, settings: Settings, now: Timestamp) -
         .terminated
         .as_ref()
         .filter(|last| !LOST.contains(&last.reason.as_str()))?;
-    let is_backing_off = waiting_reason(container) == "CrashLoopBackOff";
+    let is_backing_off = waiting_reason(container) == CRASH_LOOP_BACK_OFF;
     let is_recent = last
         .finished_at
         .is_some_and(|at| now.as_second() - at.as_second() <= settings.stabilization);
@@ -152,8 +174,8 @@ fn unready_too_long(
     now: Timestamp,
 ) -> Option<i64> {
     let since = pod
-        .condition("ContainersReady")
-        .filter(|ready| ready.status == "False")?
+        .condition(condition_type::CONTAINERS_READY)
+        .filter(|ready| ready.status == ConditionStatus::False)?
         .last_transition_time?
         .as_second();
     let started = last_start(pod)

@@ -53,7 +53,7 @@ pub fn next_mark(
     if was_available(set) && active.clone().any(|pod| health::is_crashing(pod)) {
         return Some((AVAILABLE, false));
     }
-    if replicas == 0 || set.spec.replicas < replicas || set.count("availableReplicas") < replicas {
+    if replicas == 0 || set.spec.replicas < replicas || set.status.available_replicas < replicas {
         return None;
     }
     let stable = active.filter(|pod| {

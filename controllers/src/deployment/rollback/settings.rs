@@ -16,9 +16,16 @@ pub struct Settings {
     pub stabilization: i64,
 }
 
+/// The result of [`Settings::parse`].
+pub struct ParsedSettings {
+    /// `None` if automatic rollback is off.
+    pub settings: Option<Settings>,
+    /// A message for each invalid annotation.
+    pub errors: Vec<String>,
+}
+
 impl Settings {
-    /// Returns the settings, `None` if rollback is off, and a message for each invalid annotation.
-    pub fn parse(deployment: &Meta) -> (Option<Self>, Vec<String>) {
+    pub fn parse(deployment: &Meta) -> ParsedSettings {
         let mut errors = Vec::new();
         let enabled = deployment.annotations.get(ENABLED).is_some_and(|value| {
             value.parse().unwrap_or_else(|_| {
@@ -44,6 +51,9 @@ impl Settings {
         {
             errors.push(format!("{STABILIZATION} has no effect without {ENABLED}: \"true\""));
         }
-        (enabled.then_some(Self { stabilization: seconds.into() }), errors)
+        ParsedSettings {
+            settings: enabled.then_some(Self { stabilization: seconds.into() }),
+            errors,
+        }
     }
 }

@@ -22,10 +22,9 @@ use super::{
     marks,
 };
 use crate::{
-    deployment::Context,
-    deployment::{HASH, revision, rollout::patch_set},
+    deployment::{Context, HASH, revision, rollout::patch_set},
     indexers,
-    model::{Condition, Pod, Workload},
+    model::{Condition, ConditionStatus, Pod, Workload},
     pod_control::Owner,
     run::ignore_not_found,
 };
@@ -58,7 +57,7 @@ pub async fn reconcile(
     new: &Workload,
     old: &[Arc<Workload>],
 ) -> Result<Option<Duration>, Error> {
-    let Some(settings) = Settings::parse(&deployment.metadata).0 else { return Ok(None) };
+    let Some(settings) = Settings::parse(&deployment.metadata).settings else { return Ok(None) };
     if let Some(target) = super::target(old).filter(|_| super::is_on_probation(deployment, new)) {
         let mut pods = indexers::owned(&context.pods, &new.metadata);
         pods.retain(|pod| pod.is_active());
@@ -142,8 +141,15 @@ async fn roll_back(
         CONDITION,
         message.clone(),
     );
-    let mut conditions = changed.conditions();
-    Condition::set(&mut conditions, CONDITION, "True", &failure.reason, message, Timestamp::now());
+    let mut conditions = changed.status.conditions;
+    Condition::set(
+        &mut conditions,
+        CONDITION,
+        ConditionStatus::True,
+        &failure.reason,
+        message,
+        Timestamp::now(),
+    );
     let version = &changed.metadata.resource_version;
     let patch = Patch::Merge(json!({
         "metadata": { "resourceVersion": version },

@@ -10,7 +10,7 @@ use super::{
     settings::{ENABLED, STABILIZATION},
     *,
 };
-use crate::deployment::REVISION;
+use crate::{deployment::REVISION, model::ConditionStatus};
 
 const SETTINGS: Settings = Settings { stabilization: 60 };
 
@@ -70,7 +70,7 @@ fn as_init(mut pod: Pod) -> Pod {
 
 fn on_lost_node() -> Pod {
     let mut pod = pod(&running(900), true, 800);
-    pod.status.conditions[0].status = "False".to_owned();
+    pod.status.conditions[0].status = ConditionStatus::False;
     pod
 }
 
@@ -180,6 +180,7 @@ fn creation_attempts_are_counted_per_container_excluding_backoff_events() {
         event("a", "Error: ImagePullBackOff", 9),
         event("b", "Error: ErrImagePull", 1),
     ];
+    let events = events.map(|event| serde_json::from_value(event).unwrap());
     assert_eq!(health::count_attempts(&events), 2);
 }
 
@@ -188,11 +189,12 @@ fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
     let late = |name: &str| {
         let mut deployment = deployment(&json!({}));
         let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
-        deployment.status["conditions"] = json!([{
+        deployment.status.conditions = serde_json::from_value(json!([{
             "type": "Progressing",
             "reason": "ProgressDeadlineExceeded",
             "message": message,
-        }]);
+        }]))
+        .unwrap();
         deployment
     };
     assert_eq!(reason(&late("web-3"), Pod::default(), 0), "ProgressDeadlineExceeded");
@@ -240,7 +242,8 @@ fn good_reapplied_paused_and_unobserved_revisions_are_not_rolled_back() {
     assert!(!is_on_probation(&deployment, &set(3, &[(GOOD, "true")])));
     deployment.spec.paused = true;
     assert!(!is_on_probation(&deployment, &set(3, &[])));
-    (deployment.spec.paused, deployment.metadata.generation) = (false, 5);
+    deployment.spec.paused = false;
+    deployment.metadata.generation = 5;
     assert!(
         !is_on_probation(&deployment, &set(3, &[])),
         "the current generation has not been observed yet"
@@ -268,7 +271,8 @@ fn invalid_annotations_are_reported() {
         (json!({ENABLED: "true", STABILIZATION: "-1"}), Some(60), Some(STABILIZATION)),
         (json!({STABILIZATION: "5"}), None, Some(STABILIZATION)),
     ] {
-        let (settings, errors) = Settings::parse(&deployment(&annotations).metadata);
+        let ParsedSettings { settings, errors } =
+            Settings::parse(&deployment(&annotations).metadata);
         assert_eq!(settings.map(|settings| settings.stabilization), seconds, "{annotations}");
         assert_eq!(
             errors.iter().map(|error| error.split([':', ' ']).next().unwrap()).collect::<Vec<_>>(),

@@ -21,7 +21,7 @@ use serde::Deserialize;
 pub use self::sync::start;
 use super::Volume;
 use crate::{
-    model::{ContainerStatus, Meta, Pod, objects},
+    model::{ContainerStatus, Meta, Pod, PodPhase, objects},
     node_lifecycle::Node,
 };
 
@@ -100,7 +100,7 @@ struct Plan {
 /// Whether a pod still needs its volumes attached. The kubelet reports volumes that are still
 /// mounted in `volumesInUse`.
 fn needs_volumes(pod: &Pod) -> bool {
-    let is_over = matches!(pod.status.phase.as_str(), "Succeeded" | "Failed");
+    let is_over = matches!(pod.status.phase, PodPhase::Succeeded | PodPhase::Failed);
     let runs = |status: &ContainerStatus| {
         status.state.terminated.is_none() && status.state.waiting.is_none()
     };

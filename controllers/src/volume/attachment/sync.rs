@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Attachment, Plan, Volume, is_exclusive, needs_volumes, plan, unique_name};
 use crate::{
     context::context,
-    model::Pod,
+    model::{ConditionStatus, Pod, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
     run::{self, Queue, Reconciled, ignore_not_found, wait_for_cache},
@@ -362,7 +362,9 @@ fn force_detach(
     plan: &mut Plan,
 ) -> Option<Duration> {
     let node = node?;
-    let is_silent = node.condition("Ready").is_none_or(|ready| ready.status != "True");
+    let is_silent = node
+        .condition(condition_type::READY)
+        .is_none_or(|ready| ready.status != ConditionStatus::True);
     let mut unwanted = state.unwanted.lock();
     let mut again = None;
     for attachment in std::mem::take(&mut plan.in_use) {

@@ -6,25 +6,23 @@
 //! ServiceAccount lists its Secret. The cleaner lists everything once a day and watches nothing.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/service-accounts-admin/#legacy-serviceaccount-token-cleaner>
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+mod pod_secrets;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use jiff::{SignedDuration, Timestamp, ToSpan, civil::Date, tz::TimeZone};
-use kontiki_api::{
-    object::{meta, text},
-    resources::{CONFIG_MAPS, PODS, ResourceKey, SECRETS, SERVICE_ACCOUNTS},
-};
+use kontiki_api::resources::{CONFIG_MAPS, PODS, ResourceKey, SECRETS, SERVICE_ACCOUNTS};
 use kontiki_client::{Client, Error, Patch, reflector::ObjectKey};
-use serde_json::{Value, json};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
+use self::pod_secrets::{PodSecrets, SecretReference};
 use crate::{
     conditional_write::only_version,
     context::BaseContext,
+    model::{Bare, Meta},
     pagination,
     run::{self, Reconciled, ignore_not_found},
 };
@@ -34,11 +32,32 @@ const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
 const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
-/// Namespace and name of the ConfigMap that records when token usage tracking began.
-const TRACKING: (&str, &str) =
-    ("kube-system", "kube-apiserver-legacy-service-account-token-tracking");
+const TRACKING_NAMESPACE: &str = "kube-system";
+/// The ConfigMap that records when token usage tracking began.
+const TRACKING_CONFIG_MAP: &str = "kube-apiserver-legacy-service-account-token-tracking";
 /// Interval between clean-ups.
 const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TrackingConfigMap {
+    data: TrackingData,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TrackingData {
+    /// The date on which tracking began.
+    since: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ServiceAccount {
+    metadata: Meta,
+    /// Includes the auto-generated token Secrets.
+    secrets: Vec<SecretReference>,
+}
 
 /// The action to take on a token Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,10 +96,15 @@ impl Clock {
 
     /// Chooses the action for a token Secret. `account` is its ServiceAccount, and `mounted` is
     /// whether a pod references it.
-    fn decide(self, secret: &Value, account: Option<&Value>, mounted: bool) -> Option<Action> {
-        let label = |name: &str| meta::label(secret, name);
-        let created: Timestamp = meta::text(secret, "creationTimestamp").parse().ok()?;
-        if created >= self.limit() || meta::is_deleting(secret) || mounted {
+    fn decide(
+        self,
+        secret: &Meta,
+        account: Option<&ServiceAccount>,
+        mounted: bool,
+    ) -> Option<Action> {
+        let label = |name: &str| secret.labels.get(name);
+        let created = secret.creation_timestamp?;
+        if created >= self.limit() || secret.is_deleted() || mounted {
             return None;
         }
         // No label means no use since tracking began. A Secret with a malformed date is skipped.
@@ -89,10 +113,8 @@ impl Clock {
         {
             return None;
         }
-        let named = |reference: &Value| reference["name"].as_str() == Some(meta::name(secret));
-        let generated =
-            account?["secrets"].as_array().is_some_and(|secrets| secrets.iter().any(named));
-        if !generated {
+        let is_generated = account?.secrets.iter().any(|reference| reference.name == secret.name);
+        if !is_generated {
             return None;
         }
         match label(INVALID_SINCE).and_then(|since| since.parse::<Date>().ok()) {
@@ -106,47 +128,13 @@ impl Clock {
 /// The Secret's ServiceAccount. `None` if it does not exist or its UID differs from the UID in the
 /// Secret's annotation.
 fn account_of<'a>(
-    secret: &Value,
-    accounts: &'a BTreeMap<(String, String), Value>,
-) -> Option<&'a Value> {
-    let name = meta::annotation(secret, ACCOUNT_NAME).unwrap_or_default();
-    let account = accounts.get(&(meta::namespace(secret).to_owned(), name.to_owned()))?;
-    let uid = meta::annotation(secret, ACCOUNT_UID).unwrap_or_default();
-    (uid.is_empty() || uid == meta::uid(account)).then_some(account)
-}
-
-/// Names of the Secrets that a pod uses.
-fn secrets_of(pod: &Value) -> BTreeSet<&str> {
-    fn items<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a Value> {
-        object.pointer(pointer).and_then(Value::as_array).into_iter().flatten()
-    }
-    const REFERENCES: [&str; 2] = ["secretRef", "nodePublishSecretRef"];
-    let mut names: BTreeSet<&str> =
-        items(pod, "/spec/imagePullSecrets").map(|secret| text(secret, "/name")).collect();
-    for container in ["/spec/initContainers", "/spec/containers", "/spec/ephemeralContainers"]
-        .iter()
-        .flat_map(|list| items(pod, list))
-    {
-        names.extend(
-            items(container, "/env").map(|variable| text(variable, "/valueFrom/secretKeyRef/name")),
-        );
-        names.extend(items(container, "/envFrom").map(|source| text(source, "/secretRef/name")));
-    }
-    for volume in items(pod, "/spec/volumes") {
-        names.extend([text(volume, "/secret/secretName"), text(volume, "/azureFile/secretName")]);
-        names
-            .extend(items(volume, "/projected/sources").map(|source| text(source, "/secret/name")));
-        for source in volume.as_object().into_iter().flatten().map(|(_, source)| source) {
-            names.extend(
-                REFERENCES
-                    .iter()
-                    .filter_map(|field| source.get(field))
-                    .map(|reference| text(reference, "/name")),
-            );
-        }
-    }
-    names.remove("");
-    names
+    secret: &Meta,
+    accounts: &'a BTreeMap<(String, String), ServiceAccount>,
+) -> Option<&'a ServiceAccount> {
+    let account =
+        accounts.get(&(secret.namespace.clone(), secret.annotation(ACCOUNT_NAME).to_owned()))?;
+    let uid = secret.annotation(ACCOUNT_UID);
+    (uid.is_empty() || uid == account.metadata.uid).then_some(account)
 }
 
 /// Starts the cleaner, which runs once a day.
@@ -164,31 +152,32 @@ async fn reconcile(context: Arc<BaseContext>, _key: ObjectKey) -> Reconciled {
 }
 
 async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
-    let tracking: Value = match client.get(CONFIG_MAPS, TRACKING.0, TRACKING.1).await {
-        Err(error) if error.is_not_found() => return Ok(()),
-        found => found?,
-    };
-    if !clock.has_tracked_since(text(&tracking, "/data/since")) {
+    let tracking: TrackingConfigMap =
+        match client.get(CONFIG_MAPS, TRACKING_NAMESPACE, TRACKING_CONFIG_MAP).await {
+            Err(error) if error.is_not_found() => return Ok(()),
+            found => found?,
+        };
+    if !clock.has_tracked_since(&tracking.data.since) {
         return Ok(());
     }
-    let tokens = all(client, SECRETS, "", &format!("type={TYPE}")).await?;
-    let accounts =
+    let tokens: Vec<Bare> = all(client, SECRETS, "", &format!("type={TYPE}")).await?;
+    let accounts: Vec<ServiceAccount> =
         if tokens.is_empty() { Vec::new() } else { all(client, SERVICE_ACCOUNTS, "", "").await? };
-    let key = |object: &Value| (meta::namespace(object).to_owned(), meta::name(object).to_owned());
-    let accounts = accounts.into_iter().map(|account| (key(&account), account)).collect();
-    let mut pods: BTreeMap<String, Vec<Value>> = BTreeMap::new();
-    for secret in &tokens {
+    let key = |meta: &Meta| (meta.namespace.clone(), meta.name.clone());
+    let accounts = accounts.into_iter().map(|account| (key(&account.metadata), account)).collect();
+    let mut pods: BTreeMap<String, Vec<PodSecrets>> = BTreeMap::new();
+    for Bare { metadata: secret } in &tokens {
         let account = account_of(secret, &accounts);
         // List pods only if the Secret meets all other criteria.
         if clock.decide(secret, account, false).is_none() {
             continue;
         }
-        let namespace = meta::namespace(secret);
+        let namespace = secret.namespace.as_str();
         if !pods.contains_key(namespace) {
             pods.insert(namespace.to_owned(), all(client, PODS, namespace, "").await?);
         }
         let mounted =
-            pods[namespace].iter().any(|pod| secrets_of(pod).contains(meta::name(secret)));
+            pods[namespace].iter().any(|pod| pod.secret_names().contains(secret.name.as_str()));
         if let Some(action) = clock.decide(secret, account, mounted) {
             act(client, secret, action).await?;
         }
@@ -196,22 +185,22 @@ async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
     Ok(())
 }
 
-async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Error> {
-    let namespace = meta::namespace(secret);
-    let name = meta::name(secret);
+async fn act(client: &Client, secret: &Meta, action: Action) -> Result<(), Error> {
+    let namespace = secret.namespace.as_str();
+    let name = secret.name.as_str();
     match action {
         Action::Mark(day) => {
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
             let patch =
-                Patch::Merge(json!({ "metadata": { "uid": meta::uid(secret), "labels": labels } }));
+                Patch::Merge(json!({ "metadata": { "uid": secret.uid, "labels": labels } }));
             ignore_not_found(client.patch::<()>(SECRETS, namespace, name, None, patch).await)
         }
         Action::Delete => {
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
             // Delete only the version that was checked: the token may have been used or unmarked
             // since.
-            let options = only_version(meta::uid(secret), meta::text(secret, "resourceVersion"));
+            let options = only_version(&secret.uid, &secret.resource_version);
             match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
                 deleted => ignore_not_found(deleted),
@@ -221,22 +210,27 @@ async fn act(client: &Client, secret: &Value, action: Action) -> Result<(), Erro
 }
 
 /// Collects all pages of a list.
-async fn all(
+async fn all<T: DeserializeOwned>(
     client: &Client,
     key: ResourceKey,
     namespace: &str,
     field_selector: &str,
-) -> Result<Vec<Value>, Error> {
+) -> Result<Vec<T>, Error> {
     let mut found = Vec::new();
-    pagination::each(client, key, namespace, field_selector, |object: Value| found.push(object))
-        .await?;
+    pagination::each(client, key, namespace, field_selector, |object| found.push(object)).await?;
     Ok(found)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use serde_json::Value;
+
     use super::*;
+
+    fn metadata(object: &Value) -> Meta {
+        Bare::deserialize(object).unwrap().metadata
+    }
 
     fn clock() -> Clock {
         Clock {
@@ -256,13 +250,17 @@ mod tests {
         })
     }
 
-    fn account() -> Value {
-        json!({"metadata": {"name": "builder", "uid": "1"}, "secrets": [{"name": "s"}]})
+    fn account() -> ServiceAccount {
+        serde_json::from_value(
+            json!({"metadata": {"name": "builder", "uid": "1"}, "secrets": [{"name": "s"}]}),
+        )
+        .unwrap()
     }
 
     #[test]
     fn unused_token_is_invalidated_after_a_year_and_deleted_after_another() {
-        let decide = |labels: Value| clock().decide(&secret(labels), Some(&account()), false);
+        let decide =
+            |labels: Value| clock().decide(&metadata(&secret(labels)), Some(&account()), false);
         let mark = Some(Action::Mark("2026-06-15".parse().unwrap()));
         for (labels, expected) in [
             (json!({}), mark.clone()),
@@ -280,12 +278,12 @@ mod tests {
 
     #[test]
     fn recent_mounted_terminating_and_manual_tokens_are_kept() {
-        let stays = |secret: &Value, account: Option<&Value>, mounted| {
-            assert_eq!(clock().decide(secret, account, mounted), None, "{secret}");
+        let stays = |secret: &Value, account: Option<&ServiceAccount>, mounted| {
+            assert_eq!(clock().decide(&metadata(secret), account, mounted), None, "{secret}");
         };
         let old = secret(json!({}));
         stays(&old, Some(&account()), true);
-        stays(&old, Some(&json!({"metadata": {"name": "builder"}})), false);
+        stays(&old, Some(&ServiceAccount { secrets: Vec::new(), ..account() }), false);
         stays(&old, None, false);
         let mut young = old.clone();
         young["metadata"]["creationTimestamp"] = json!("2025-06-15T12:00:00Z");
@@ -308,7 +306,7 @@ mod tests {
         let with = |uid: &str| {
             let mut secret = secret(json!({}));
             secret["metadata"]["annotations"] = json!({ACCOUNT_NAME: "builder", ACCOUNT_UID: uid});
-            account_of(&secret, &accounts).is_some()
+            account_of(&metadata(&secret), &accounts).is_some()
         };
         assert_eq!((with("1"), with(""), with("2")), (true, true, false));
     }
@@ -344,6 +342,7 @@ mod tests {
             },
         });
         let expected = ["azure", "csi", "env", "from", "iscsi", "projected", "pull", "volume"];
-        assert_eq!(secrets_of(&pod).into_iter().collect::<Vec<_>>(), expected);
+        let pod = PodSecrets::deserialize(pod).unwrap();
+        assert_eq!(pod.secret_names().into_iter().collect::<Vec<_>>(), expected);
     }
 }
