@@ -43,9 +43,9 @@ pub fn start(
 /// Runs until `cancel` is cancelled.
 async fn run(client: Client, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("clusterrole_aggregation"));
-    let changed = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     // Any role may select any other, so a single queue key reconciles them all.
-    let on_change = move |_: &Change<ClusterRole>| changed.add(ObjectKey::new("", ""));
+    let on_change = move |_: &Change<ClusterRole>| handler_queue.add(ObjectKey::new("", ""));
     let roles = Reflector::start(
         client.clone(),
         CLUSTER_ROLES,
@@ -70,8 +70,8 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
         let patch = Patch::Merge(
             json!({ "metadata": { "resourceVersion": role.resource_version }, "rules": rules }),
         );
-        let written = client.patch::<()>(CLUSTER_ROLES, "", &role.name, None, patch).await;
-        result = crate::run::ignore_not_found(written).and(result);
+        let patched = client.patch::<()>(CLUSTER_ROLES, "", &role.name, None, patch).await;
+        result = crate::run::ignore_not_found(patched).and(result);
     }
     result
 }
@@ -80,7 +80,7 @@ async fn reconcile(client: &Client, roles: &[Arc<ClusterRole>]) -> Result<Option
 /// source role name.
 fn plan(roles: &[Arc<ClusterRole>]) -> Vec<(&Meta, Vec<Value>)> {
     let mut sorted: Vec<&Arc<ClusterRole>> = roles.iter().collect();
-    sorted.sort_by(|one, other| one.metadata.name.cmp(&other.metadata.name));
+    sorted.sort_by(|left, right| left.metadata.name.cmp(&right.metadata.name));
     let mut changes = Vec::new();
     for &role in &sorted {
         let Some(aggregation) = &role.aggregation_rule else { continue };
@@ -113,7 +113,7 @@ mod tests {
         let role = |value: Value| Arc::new(serde_json::from_value::<ClusterRole>(value).unwrap());
         let get = json!({"verbs": ["get"]});
         let list = json!({"verbs": ["list"]});
-        let part = |name: &str, rules: Value| {
+        let source = |name: &str, rules: Value| {
             role(json!({"metadata": {"name": name, "labels": {"to": "view"}}, "rules": rules}))
         };
         let view = |rules: Value| {
@@ -122,10 +122,10 @@ mod tests {
                 json!({"metadata": {"name": "view"}, "aggregationRule": selectors, "rules": rules}),
             )
         };
-        let parts = [part("b", json!([list, get])), part("a", json!([get]))];
-        let all = [parts[0].clone(), view(Value::Null), parts[1].clone()];
-        assert_eq!(plan(&all), [(&all[1].metadata, vec![get.clone(), list.clone()])]);
-        assert_eq!(plan(&[parts[0].clone(), view(json!([get, list])), parts[1].clone()]), []);
+        let sources = [source("b", json!([list, get])), source("a", json!([get]))];
+        let roles = [sources[0].clone(), view(Value::Null), sources[1].clone()];
+        assert_eq!(plan(&roles), [(&roles[1].metadata, vec![get.clone(), list.clone()])]);
+        assert_eq!(plan(&[sources[0].clone(), view(json!([get, list])), sources[1].clone()]), []);
     }
 
     #[tokio::test(start_paused = true)]
@@ -134,7 +134,7 @@ mod tests {
             json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
                 "metadata": {"name": name, "labels": {"is": name}}, "rules": [{"verbs": [name]}]})
         };
-        let gathering = |name: &str| {
+        let aggregated = |name: &str| {
             let mut role = role(name);
             role["aggregationRule"] = json!({
                 "clusterRoleSelectors": [
@@ -144,15 +144,15 @@ mod tests {
             });
             role
         };
-        let refusal = json!({"kind": "Status", "code": 403, "reason": "Forbidden"});
-        let documents = [("/apis/rbac.authorization.k8s.io/v1/clusterroles/first", refusal)];
-        let roles = [role("get"), role("list"), gathering("first"), gathering("second")];
+        let rejection = json!({"kind": "Status", "code": 403, "reason": "Forbidden"});
+        let responses = [("/apis/rbac.authorization.k8s.io/v1/clusterroles/first", rejection)];
+        let roles = [role("get"), role("list"), aggregated("first"), aggregated("second")];
         let has_both =
             |role: &Value| role["rules"] == json!([{"verbs": ["list"]}, {"verbs": ["get"]}]);
-        crate::testing::work_until_changed(
+        crate::testing::run_until_object_matches(
             &[start],
             roles,
-            documents,
+            responses,
             ("rbac.authorization.k8s.io/v1/clusterroles", "/second"),
             has_both,
         )

@@ -20,29 +20,35 @@ fn is_zero_value(value: &Value) -> bool {
 }
 
 /// Whether two values differ, treating absent, empty and zero values as equal.
-pub fn differ(have: &Value, want: &Value) -> bool {
-    match (have, want) {
-        (Value::Object(have), Value::Object(want)) => {
-            let fields = have.keys().chain(want.keys());
+pub fn values_differ(current: &Value, desired: &Value) -> bool {
+    match (current, desired) {
+        (Value::Object(current), Value::Object(desired)) => {
+            let fields = current.keys().chain(desired.keys());
             fields.into_iter().any(|name| {
-                differ(
-                    have.get(name).unwrap_or(&Value::Null),
-                    want.get(name).unwrap_or(&Value::Null),
+                values_differ(
+                    current.get(name).unwrap_or(&Value::Null),
+                    desired.get(name).unwrap_or(&Value::Null),
                 )
             })
         }
-        (Value::Array(have), Value::Array(want)) => {
-            have.len() != want.len() || have.iter().zip(want).any(|(have, want)| differ(have, want))
+        (Value::Array(current), Value::Array(desired)) => {
+            current.len() != desired.len()
+                || current
+                    .iter()
+                    .zip(desired)
+                    .any(|(current, desired)| values_differ(current, desired))
         }
-        (have, want) => have != want && !(is_zero_value(have) && is_zero_value(want)),
+        (current, desired) => {
+            current != desired && !(is_zero_value(current) && is_zero_value(desired))
+        }
     }
 }
 
-/// Whether any top-level field of `want` differs in `have`. Other fields belong to other writers
-/// and are ignored.
-pub fn differs(have: &Value, want: &Value) -> bool {
-    let fields = want.as_object().into_iter().flatten();
-    fields.into_iter().any(|(name, value)| differ(&have[name], value))
+/// Whether any top-level field of `desired` differs in `current`. Other fields belong to other
+/// writers and are ignored.
+pub fn status_differs(current: &Value, desired: &Value) -> bool {
+    let fields = desired.as_object().into_iter().flatten();
+    fields.into_iter().any(|(name, value)| values_differ(&current[name], value))
 }
 
 /// Merge-patches the status if it differs; null removes a field.
@@ -50,10 +56,10 @@ pub async fn write_status(
     context: &BaseContext,
     key: ResourceKey,
     meta: &Meta,
-    have: &Value,
-    want: &Value,
+    current: &Value,
+    desired: &Value,
 ) -> Result<(), Error> {
-    write_status_returning::<()>(context, key, meta, have, want).await.map(drop)
+    write_status_returning::<()>(context, key, meta, current, desired).await.map(drop)
 }
 
 /// Like [`write_status`], but returns the updated object, or `None` if nothing changed or the
@@ -62,28 +68,28 @@ pub async fn write_status_returning<T: DeserializeOwned>(
     context: &BaseContext,
     key: ResourceKey,
     meta: &Meta,
-    have: &Value,
-    want: &Value,
+    current: &Value,
+    desired: &Value,
 ) -> Result<Option<T>, Error> {
-    if !differs(have, want) {
+    if !status_differs(current, desired) {
         return Ok(None);
     }
     let patch = json!({
         "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
-        "status": want,
+        "status": desired,
     });
-    let written = context
+    let result = context
         .client()
         .patch(key, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
         .await;
-    match written {
+    match result {
         Ok(object) => Ok(Some(object)),
         Err(error) => ignore_not_found(Err(error)).map(|()| None),
     }
 }
 
 /// Delete options with preconditions on the observed UID and resourceVersion.
-pub fn only_version(uid: &str, version: &str) -> DeleteOptions {
+pub fn delete_options_for_version(uid: &str, version: &str) -> DeleteOptions {
     let preconditions =
         Preconditions { uid: Some(uid.to_owned()), resource_version: Some(version.to_owned()) };
     DeleteOptions { preconditions: Some(preconditions), ..DeleteOptions::default() }
@@ -104,8 +110,8 @@ mod tests {
             (json!({"d": {"e": [1], "f": [2]}}), json!({"d": {"e": [1]}}), true),
             (Value::Null, json!({"a": 1}), true),
         ];
-        for (have, want, wanted) in cases {
-            assert_eq!(differs(&have, &want), wanted, "{have} {want}");
+        for (current, desired, expected) in cases {
+            assert_eq!(status_differs(&current, &desired), expected, "{current} {desired}");
         }
     }
 }

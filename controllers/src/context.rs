@@ -16,9 +16,9 @@ use crate::{
     deletions::Deletions,
     expectations::{self, Expectations},
     informers::{Dependencies, Informers},
-    progress::Progress,
     run::Start,
     shared_informer::AnyInformer,
+    status_coalescer::StatusCoalescer,
 };
 
 /// How long startup waits for all informer caches to sync. The wait is bounded because a single
@@ -42,7 +42,7 @@ pub struct BaseContext {
     /// Pods that were created but are not in the cache yet.
     pub expectations: Arc<Expectations>,
     /// This controller's deferred status writes.
-    pub progress: Progress,
+    pub status_coalescer: StatusCoalescer,
     /// The shared informers; [`Dependencies`] hands out their caches.
     pub informers: Arc<Informers>,
 }
@@ -56,7 +56,7 @@ impl BaseContext {
             recorder,
             deletions: Arc::default(),
             expectations: Arc::default(),
-            progress: Progress::default(),
+            status_coalescer: StatusCoalescer::default(),
             informers,
         }
     }
@@ -70,7 +70,7 @@ impl BaseContext {
             options: Options { client, ..self.options.clone() },
             deletions: Arc::clone(&self.deletions),
             expectations: Arc::clone(&self.expectations),
-            progress: Progress::default(),
+            status_coalescer: StatusCoalescer::default(),
             informers: Arc::clone(&self.informers),
         }
     }
@@ -144,12 +144,12 @@ impl Controller {
     pub fn new<C: ControllerContext>(start: Start<C>) -> Self {
         Self(Box::new(move |base, cancel| {
             let mut dependencies = Dependencies::new(base);
-            let work = start(&C::create(&mut dependencies), cancel.clone());
+            let task = start(&C::create(&mut dependencies), cancel.clone());
             Box::pin(async move {
                 dependencies.synced().await;
                 // The wait also ends when the informers stop.
                 if !cancel.is_cancelled() {
-                    work.await;
+                    task.await;
                 }
             })
         }))
@@ -157,7 +157,7 @@ impl Controller {
 
     /// Makes the controller send its requests under the identity `name`. The shared informers keep
     /// the controller manager's.
-    pub fn named(self, name: &'static str) -> Self {
+    pub fn with_identity(self, name: &'static str) -> Self {
         let prepare = self.0;
         Self(Box::new(move |base, cancel| {
             prepare(&Arc::new(base.for_controller(name, &cancel)), cancel)
@@ -171,18 +171,18 @@ pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: Cancel
     // Register this handler first, so that a pod event satisfies its owner's expectation before the
     // owner is enqueued.
     expectations::listen(&expectations::Context::create(&mut Dependencies::new(&base)));
-    let works: Vec<_> =
+    let tasks: Vec<_> =
         controllers.iter().map(|controller| controller.0(&base, cancel.clone())).collect();
-    let mut lists = Vec::new();
+    let mut syncs = Vec::new();
     for informer in base.informers.all() {
         informer.start(cancel.clone());
-        lists.push(wait_for_sync(informer));
+        syncs.push(wait_for_sync(informer));
     }
     tokio::select! {
-        _ = join_all(lists) => {}
+        _ = join_all(syncs) => {}
         () = cancel.cancelled() => return,
     }
-    join_all(works).await;
+    join_all(tasks).await;
 }
 
 async fn wait_for_sync(informer: &dyn AnyInformer) {

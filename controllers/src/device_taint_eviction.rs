@@ -23,27 +23,27 @@ use crate::{
     disruption_target,
     model::{Meta, Pod, objects},
     pod_control::reference,
-    resource_claim::{Allocated, ResourceClaim},
-    run::{self, Reconciled, ignore_not_found},
+    resource_claim::{AllocatedDevice, ResourceClaim},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
-context!(Context reads device_slices, resource_claims, pods);
+context!(Context reads resource_slices, resource_claims, pods);
 
 /// Annotation on a claim generated for a pod's extended resources. Users cannot add tolerations to
 /// such a claim, so it never causes an eviction.
-const EXTENDED: &str = "resource.kubernetes.io/extended-resource-claim";
+const EXTENDED_RESOURCE_CLAIM: &str = "resource.kubernetes.io/extended-resource-claim";
 
 /// The fields of a ResourceSlice that eviction needs.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct DeviceSlice {
+pub struct ResourceSlice {
     pub metadata: Meta,
-    pub spec: SliceSpec,
+    pub spec: ResourceSliceSpec,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct SliceSpec {
+pub struct ResourceSliceSpec {
     pub driver: String,
     pub pool: Pool,
     #[serde(deserialize_with = "with_eviction_taints")]
@@ -65,7 +65,7 @@ struct Device {
     taints: Vec<Taint>,
 }
 
-objects!(DeviceSlice);
+objects!(ResourceSlice);
 
 /// Keeps only devices with `NoExecute` taints, to avoid caching thousands of irrelevant devices.
 fn with_eviction_taints<'de, D: Deserializer<'de>>(
@@ -78,84 +78,91 @@ fn with_eviction_taints<'de, D: Deserializer<'de>>(
 }
 
 /// Returns a device's `NoExecute` taints. `slices` are the ResourceSlices of its pool.
-fn taints<'a>(device: &Allocated, slices: &'a [Arc<DeviceSlice>]) -> &'a [Taint] {
+fn device_taints<'a>(device: &AllocatedDevice, slices: &'a [Arc<ResourceSlice>]) -> &'a [Taint] {
     let newest = slices.iter().map(|slice| slice.spec.pool.generation).max();
-    let present = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
-    let found =
-        present.flat_map(|slice| &slice.spec.devices).find(|known| known.name == device.device);
-    found.map_or(&[], |known| &known.taints)
+    let current = slices.iter().filter(|slice| Some(slice.spec.pool.generation) == newest);
+    let entry =
+        current.flat_map(|slice| &slice.spec.devices).find(|listed| listed.name == device.device);
+    entry.map_or(&[], |listed| &listed.taints)
 }
 
 /// The time at which `taints` evict the pods that use `device`; `None` if all taints are tolerated
 /// indefinitely.
-fn due(device: &Allocated, taints: &[Taint], now: Timestamp) -> Option<Timestamp> {
-    let of_taint = |taint: &Taint| {
+fn taint_eviction_time(
+    device: &AllocatedDevice,
+    taints: &[Taint],
+    now: Timestamp,
+) -> Option<Timestamp> {
+    let eviction_time_for = |taint: &Taint| {
         let added = taint.time_added.unwrap_or(now);
-        let tolerating = device
+        let matching = device
             .tolerations
             .iter()
-            .filter(|one| one.effect == NO_EXECUTE && one.tolerates(taint));
-        let times: Vec<Option<i64>> = tolerating.map(|one| one.toleration_seconds).collect();
+            .filter(|toleration| toleration.effect == NO_EXECUTE && toleration.tolerates(taint));
+        let times: Vec<Option<i64>> =
+            matching.map(|toleration| toleration.toleration_seconds).collect();
         // A toleration without `tolerationSeconds` takes precedence over time-limited tolerations.
         let seconds =
             times.into_iter().collect::<Option<Vec<i64>>>()?.into_iter().min().unwrap_or(0);
         Some(added.checked_add(SignedDuration::from_secs(seconds.max(0))).unwrap_or(Timestamp::MAX))
     };
-    taints.iter().filter_map(of_taint).min()
+    taints.iter().filter_map(eviction_time_for).min()
 }
 
 /// Pods with a scheduled eviction, and their UIDs.
-type Waiting = Arc<Mutex<HashMap<ObjectKey, String>>>;
+type PendingEvictions = Arc<Mutex<HashMap<ObjectKey, String>>>;
 
 /// Starts the device taint eviction controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("device_taint_eviction");
-    let users = |claim: &ResourceClaim| {
+    let consumers = |claim: &ResourceClaim| {
         let namespace = claim.metadata.namespace.clone();
         claim.pods().map(|(name, _)| ObjectKey::new(namespace.clone(), name)).collect::<Vec<_>>()
     };
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let old = change.old.as_ref();
         let new = change.new.as_ref();
-        let placed = new
-            .filter(|pod| !pod.spec.node_name.is_empty() && pod.device_claims().next().is_some());
-        let is_known = old.is_some_and(|old| {
+        let scheduled = new.filter(|pod| {
+            !pod.spec.node_name.is_empty() && pod.resource_claim_keys().next().is_some()
+        });
+        let is_unchanged = old.is_some_and(|old| {
             new.is_some_and(|new| {
                 old.spec.node_name == new.spec.node_name
-                    && old.device_claims().eq(new.device_claims())
+                    && old.resource_claim_keys().eq(new.resource_claim_keys())
             })
         });
-        if placed.is_some() && !is_known
-            || new.is_none() && old.is_some_and(|old| old.device_claims().next().is_some())
+        if scheduled.is_some() && !is_unchanged
+            || new.is_none() && old.is_some_and(|old| old.resource_claim_keys().next().is_some())
         {
-            add.add(change.key.clone());
+            handler_queue.add(change.key.clone());
         }
     });
-    let add = Arc::clone(&queue);
-    context
-        .resource_claims
-        .on_version(move |claim| users(claim).into_iter().for_each(|pod| add.add(pod)));
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
-    context.device_slices.on_change(move |change| {
+    let handler_queue = Arc::clone(&queue);
+    context.resource_claims.on_old_and_new(move |claim| {
+        consumers(claim).into_iter().for_each(|pod| handler_queue.add(pod))
+    });
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
+    context.resource_slices.on_change(move |change| {
         let Some(slice) = change.new.as_ref().or(change.old.as_ref()) else { return };
         let driver = &slice.spec.driver;
         let pool = &slice.spec.pool.name;
-        let mut slices = all.device_slices.of_pool(driver, pool);
+        let mut slices = handler_context.resource_slices.by_pool(driver, pool);
         slices.extend(change.old.clone());
         if slices.iter().any(|slice| !slice.spec.devices.is_empty()) {
-            all.resource_claims
-                .of_pool(driver, pool)
+            handler_context
+                .resource_claims
+                .by_pool(driver, pool)
                 .iter()
-                .flat_map(|claim| users(claim))
-                .for_each(|pod| add.add(pod));
+                .flat_map(|claim| consumers(claim))
+                .for_each(|pod| handler_queue.add(pod));
         }
     });
     let context = Arc::clone(context);
-    let waiting = Waiting::default();
+    let pending = PendingEvictions::default();
     Box::pin(async move {
-        let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&waiting), key);
+        let reconcile = move |key| reconcile(Arc::clone(&context), Arc::clone(&pending), key);
         run::run(queue, "device_taint_eviction", cancel, reconcile).await;
     })
 }
@@ -167,28 +174,32 @@ fn eviction_time(
     uid: &str,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    let is_user = claim.pods().any(|(_, user)| user == uid);
-    if !is_user || claim.metadata.annotation(EXTENDED) == "true" {
+    let is_consumer = claim.pods().any(|(_, consumer)| consumer == uid);
+    if !is_consumer || claim.metadata.annotation(EXTENDED_RESOURCE_CLAIM) == "true" {
         return None;
     }
-    let of_device = |device: &Allocated| {
-        let slices = context.device_slices.of_pool(&device.driver, &device.pool);
-        due(device, taints(device, &slices), now)
+    let device_eviction_time = |device: &AllocatedDevice| {
+        let slices = context.resource_slices.by_pool(&device.driver, &device.pool);
+        taint_eviction_time(device, device_taints(device, &slices), now)
     };
-    claim.devices().filter_map(of_device).min()
+    claim.devices().filter_map(device_eviction_time).min()
 }
 
-async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> Reconciled {
-    let is_there = |pod: &Arc<Pod>| {
-        !pod.spec.node_name.is_empty() && !pod.metadata.is_deleted() && !pod.has_ended()
+async fn reconcile(
+    context: Arc<Context>,
+    pending: PendingEvictions,
+    key: ObjectKey,
+) -> ReconcileResult {
+    let is_evictable = |pod: &Arc<Pod>| {
+        !pod.spec.node_name.is_empty() && !pod.metadata.is_terminating() && !pod.is_terminal()
     };
-    let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(is_there) else {
-        waiting.lock().remove(&key);
+    let Some(pod) = context.pods.get(&key.namespace, &key.name).filter(is_evictable) else {
+        pending.lock().remove(&key);
         return Ok(None);
     };
     let meta = &pod.metadata;
     let now = Timestamp::now();
-    let tell = |message: &str| {
+    let record_event = |message: &str| {
         let object = reference(meta, PODS);
         context.recorder.by("device-taint-eviction-controller").event(
             &object,
@@ -198,23 +209,23 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
         );
     };
     let claims = pod
-        .device_claims()
+        .resource_claim_keys()
         .filter_map(|claim| context.resource_claims.get(&claim.namespace, &claim.name));
-    let Some(due) =
+    let Some(evict_at) =
         claims.filter_map(|claim| eviction_time(&context, &claim, &meta.uid, now)).min()
     else {
         // Report a cancellation only if an eviction was scheduled.
-        let was_to_go = waiting.lock().remove(&key);
-        if was_to_go.is_some_and(|uid| uid == meta.uid) {
-            tell("Cancelling deletion");
+        let cancelled = pending.lock().remove(&key);
+        if cancelled.is_some_and(|uid| uid == meta.uid) {
+            record_event("Cancelling deletion");
         }
         return Ok(None);
     };
-    if due > now {
-        waiting.lock().insert(key, meta.uid.clone());
-        return Ok(Some(Duration::try_from(due.duration_since(now)).unwrap_or_default()));
+    if evict_at > now {
+        pending.lock().insert(key, meta.uid.clone());
+        return Ok(Some(Duration::try_from(evict_at.duration_since(now)).unwrap_or_default()));
     }
-    tell("Marking for deletion");
+    record_event("Marking for deletion");
     let message = "Device Taint manager: deleting due to NoExecute taint";
     disruption_target::mark(&context, &pod, "DeletionByDeviceTaintManager", message).await?;
     ignore_not_found(
@@ -223,7 +234,7 @@ async fn reconcile(context: Arc<Context>, waiting: Waiting, key: ObjectKey) -> R
             .delete(PODS, &key.namespace, &key.name, &DeleteOptions::with_uid(&meta.uid))
             .await,
     )?;
-    waiting.lock().remove(&key);
+    pending.lock().remove(&key);
     Ok(None)
 }
 
@@ -239,12 +250,12 @@ mod tests {
     fn eviction_time_follows_claim_toleration_seconds() {
         let at = |second| Timestamp::from_second(second).unwrap();
         let taint = Taint { time_added: Some(at(100)), ..Taint::new("broken", NO_EXECUTE) };
-        let due = |tolerations: Value| {
+        let evict_at = |tolerations: Value| {
             let device =
                 serde_json::from_value(json!({"device": "d", "tolerations": tolerations})).unwrap();
-            super::due(&device, std::slice::from_ref(&taint), at(500))
+            super::taint_eviction_time(&device, std::slice::from_ref(&taint), at(500))
         };
-        let tolerating = |seconds: Value| {
+        let matching = |seconds: Value| {
             json!({
                 "key": "broken",
                 "operator": "Exists",
@@ -252,10 +263,10 @@ mod tests {
                 "tolerationSeconds": seconds,
             })
         };
-        assert_eq!(due(json!([])), Some(at(100)));
-        assert_eq!(due(json!([tolerating(json!(30)), tolerating(json!(60))])), Some(at(130)));
-        assert_eq!(due(json!([tolerating(json!(30)), tolerating(Value::Null)])), None);
-        assert_eq!(due(json!([tolerating(json!(i64::MAX))])), Some(Timestamp::MAX));
+        assert_eq!(evict_at(json!([])), Some(at(100)));
+        assert_eq!(evict_at(json!([matching(json!(30)), matching(json!(60))])), Some(at(130)));
+        assert_eq!(evict_at(json!([matching(json!(30)), matching(Value::Null)])), None);
+        assert_eq!(evict_at(json!([matching(json!(i64::MAX))])), Some(Timestamp::MAX));
     }
 
     #[tokio::test(start_paused = true)]
@@ -294,6 +305,7 @@ mod tests {
         let is_marked = |pod: &Value| {
             pod["status"]["conditions"][0]["reason"] == "DeletionByDeviceTaintManager"
         };
-        testing::work_until_changed(&[start], objects, [], ("v1/pods", "n/p"), is_marked).await;
+        testing::run_until_object_matches(&[start], objects, [], ("v1/pods", "n/p"), is_marked)
+            .await;
     }
 }

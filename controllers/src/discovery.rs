@@ -16,20 +16,20 @@ use serde::{Deserialize, de::DeserializeOwned};
 
 /// A served resource and its verbs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
+pub struct ApiResource {
     pub key: ResourceKey,
     verbs: Vec<String>,
 }
 
-impl Served {
+impl ApiResource {
     /// Whether the resource supports `verb`.
-    pub fn can(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|own| own == verb)
+    pub fn supports(&self, verb: &str) -> bool {
+        self.verbs.iter().any(|supported| supported == verb)
     }
 }
 
 #[derive(Deserialize)]
-struct Groups {
+struct GroupList {
     groups: Vec<Group>,
 }
 
@@ -57,7 +57,7 @@ impl Group {
 }
 
 #[derive(Deserialize)]
-struct Resources {
+struct ResourceList {
     #[serde(default)]
     resources: Vec<Resource>,
 }
@@ -71,19 +71,19 @@ struct Resource {
     verbs: Vec<String>,
 }
 
-pub fn built_in() -> Vec<Served> {
+pub fn built_in() -> Vec<ApiResource> {
     let verbs = |verbs: &[&str]| verbs.iter().map(|verb| (*verb).to_owned()).collect();
     // A resource that is served in several versions is listed only in its storage version.
     let stored = registry::all().iter().filter(|resource| resource.conversion.is_none());
-    stored.map(|resource| Served { key: resource.key, verbs: verbs(resource.verbs) }).collect()
+    stored.map(|resource| ApiResource { key: resource.key, verbs: verbs(resource.verbs) }).collect()
 }
 
 /// Interns a string by leaking it once. Resource names are few and recur, so the leak is small.
-fn interned(text: &str) -> &'static str {
+fn intern(text: &str) -> &'static str {
     static TEXTS: LazyLock<Mutex<HashSet<&'static str>>> = LazyLock::new(Mutex::default);
     let mut texts = TEXTS.lock();
-    if let Some(known) = texts.get(text) {
-        return known;
+    if let Some(existing) = texts.get(text) {
+        return existing;
     }
     let text: &'static str = Box::leak(text.to_owned().into_boxed_str());
     texts.insert(text);
@@ -92,63 +92,66 @@ fn interned(text: &str) -> &'static str {
 
 /// The possibly partial result of discovering CRDs and aggregated APIs.
 #[derive(Debug, Default)]
-pub struct Added {
-    pub served: Vec<Served>,
+pub struct DynamicResources {
+    pub resources: Vec<ApiResource>,
     /// The error of each group version whose discovery failed.
     pub failures: BTreeMap<String, String>,
 }
 
-impl Added {
+impl DynamicResources {
     /// Whether discovery failed for the resource's group version, so that it may exist without
     /// being listed.
-    pub fn may_have(&self, key: &ResourceKey) -> bool {
+    pub fn has_failed_for(&self, key: &ResourceKey) -> bool {
         self.failures.contains_key(&key.api_version())
     }
 
     /// Upstream's message for the discovery failures; `None` if there are none.
-    pub fn problem(&self) -> Option<String> {
+    pub fn failure_message(&self) -> Option<String> {
         if self.failures.is_empty() {
             return None;
         }
-        let each: Vec<_> =
+        let failures: Vec<_> =
             self.failures.iter().map(|(version, error)| format!("{version}: {error}")).collect();
-        let words =
-            format!("unable to retrieve the complete list of server APIs: {}", each.join(", "));
-        Some(format!("Discovery failed for some groups, {} failing: {words}", self.failures.len()))
+        let message =
+            format!("unable to retrieve the complete list of server APIs: {}", failures.join(", "));
+        Some(format!(
+            "Discovery failed for some groups, {} failing: {message}",
+            self.failures.len()
+        ))
     }
 }
 
 /// Discovers custom and aggregated resources, using each resource's preferred version where it is
 /// served. An unavailable aggregated API server affects only its own group versions.
-pub async fn added(client: &Client) -> Result<Added, Error> {
+pub async fn discover_dynamic(client: &Client) -> Result<DynamicResources, Error> {
     let built_in = || registry::all().iter().map(|resource| resource.key);
-    let groups: Groups = get(client, "/apis".to_owned()).await?;
-    let is_added = |(group, version): &(String, String)| {
+    let groups: GroupList = get(client, "/apis".to_owned()).await?;
+    let is_dynamic = |(group, version): &(String, String)| {
         !built_in().any(|key| key.group == group && key.version == version)
     };
-    let calls = groups.groups.into_iter().flat_map(Group::versions).filter(is_added).map(
+    let calls = groups.groups.into_iter().flat_map(Group::versions).filter(is_dynamic).map(
         async |(group, version)| {
-            let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await;
-            (group, version, found)
+            let list = get::<ResourceList>(client, format!("/apis/{group}/{version}")).await;
+            (group, version, list)
         },
     );
-    let mut added = Added::default();
-    let mut seen = built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>();
-    for (group, version, found) in join_all(calls).await {
-        match found {
-            Ok(found) => {
-                let fresh = kinds(&group, &version, found)
-                    .filter(|kind| seen.insert((kind.key.group, kind.key.plural)));
-                added.served.extend(fresh);
+    let mut dynamic = DynamicResources::default();
+    let mut listed = built_in().map(|key| (key.group, key.plural)).collect::<HashSet<_>>();
+    for (group, version, list) in join_all(calls).await {
+        match list {
+            Ok(list) => {
+                let unlisted = parse_resources(&group, &version, list)
+                    .filter(|kind| listed.insert((kind.key.group, kind.key.plural)));
+                dynamic.resources.extend(unlisted);
             }
             // The group version was removed after it was listed.
             Err(error) if error.is_not_found() => {}
             Err(error) => {
-                added.failures.insert(format!("{group}/{version}"), error.to_string());
+                dynamic.failures.insert(format!("{group}/{version}"), error.to_string());
             }
         }
     }
-    Ok(added)
+    Ok(dynamic)
 }
 
 /// Finds a matching resource in a group, trying the preferred version first. Returns `None` if none
@@ -156,23 +159,24 @@ pub async fn added(client: &Client) -> Result<Added, Error> {
 pub async fn find(
     client: &Client,
     group: &str,
-    is: impl Fn(&ResourceKey) -> bool,
+    matches: impl Fn(&ResourceKey) -> bool,
 ) -> Result<Option<ResourceKey>, Error> {
     if group.is_empty() {
         return Ok(None);
     }
-    let Some(found) = ignore_not_found(get::<Group>(client, format!("/apis/{group}")).await)?
+    let Some(discovered) = ignore_not_found(get::<Group>(client, format!("/apis/{group}")).await)?
     else {
         return Ok(None);
     };
-    for (group, version) in found.versions() {
-        let found =
-            ignore_not_found(get::<Resources>(client, format!("/apis/{group}/{version}")).await)?;
-        let mut keys = found
+    for (group, version) in discovered.versions() {
+        let discovered = ignore_not_found(
+            get::<ResourceList>(client, format!("/apis/{group}/{version}")).await,
+        )?;
+        let mut keys = discovered
             .into_iter()
-            .flat_map(|found| kinds(&group, &version, found))
-            .map(|served| served.key);
-        if let Some(key) = keys.find(&is) {
+            .flat_map(|discovered| parse_resources(&group, &version, discovered))
+            .map(|api_resource| api_resource.key);
+        if let Some(key) = keys.find(&matches) {
             return Ok(Some(key));
         }
     }
@@ -180,42 +184,51 @@ pub async fn find(
 }
 
 /// Resolves an `apiVersion` and `kind`, as in an owner reference, to a resource.
-pub async fn of_kind(client: &Client, api_version: &str, kind: &str) -> Result<ResourceKey, Error> {
+pub async fn resolve_kind(
+    client: &Client,
+    api_version: &str,
+    kind: &str,
+) -> Result<ResourceKey, Error> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    let is = |served: &Served| served.key.kind == kind && served.key.group == group;
-    if let Some(known) = built_in().into_iter().find(is) {
-        return Ok(known.key);
+    let matches = |api_resource: &ApiResource| {
+        api_resource.key.kind == kind && api_resource.key.group == group
+    };
+    if let Some(existing) = built_in().into_iter().find(matches) {
+        return Ok(existing.key);
     }
-    let found = get::<Resources>(client, format!("/apis/{group}/{version}")).await?;
+    let list = get::<ResourceList>(client, format!("/apis/{group}/{version}")).await?;
     let missing =
         || Error::Configuration(format!("no matches for kind {kind:?} in version {api_version:?}"));
-    kinds(group, version, found).find(is).map(|served| served.key).ok_or_else(missing)
+    parse_resources(group, version, list)
+        .find(matches)
+        .map(|api_resource| api_resource.key)
+        .ok_or_else(missing)
 }
 
-fn kinds<'a>(
+fn parse_resources<'a>(
     group: &'a str,
     version: &'a str,
-    found: Resources,
-) -> impl Iterator<Item = Served> + use<'a> {
-    found.resources.into_iter().filter(|resource| !resource.name.contains('/')).map(
+    list: ResourceList,
+) -> impl Iterator<Item = ApiResource> + use<'a> {
+    list.resources.into_iter().filter(|resource| !resource.name.contains('/')).map(
         move |resource| {
             let key = ResourceKey {
-                group: interned(group),
-                version: interned(version),
-                plural: interned(&resource.name),
-                kind: interned(&resource.kind),
+                group: intern(group),
+                version: intern(version),
+                plural: intern(&resource.name),
+                kind: intern(&resource.kind),
                 namespaced: resource.namespaced,
             };
-            Served { key, verbs: resource.verbs }
+            ApiResource { key, verbs: resource.verbs }
         },
     )
 }
 
 /// Maps NotFound to `None`.
-fn ignore_not_found<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
-    match answer {
+fn ignore_not_found<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
+    match response {
         Err(error) if error.is_not_found() => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
@@ -235,20 +248,23 @@ mod tests {
         let document = r#"{"resources": [
             {"name": "foos", "kind": "Foo", "namespaced": true, "verbs": ["delete", "deletecollection", "list", "watch"]},
             {"name": "foos/status", "kind": "Foo", "namespaced": true, "verbs": ["get"]}]}"#;
-        let found: Vec<_> =
-            kinds("example.com", "v1", serde_json::from_str(document).unwrap()).collect();
-        assert_eq!(found.len(), 1);
-        assert_eq!(found[0].key.path("n", "a"), "/apis/example.com/v1/namespaces/n/foos/a");
-        assert!(found[0].can("deletecollection") && !found[0].can("get"));
-        let mut added = Added { served: found, ..Added::default() };
-        assert_eq!((added.problem(), added.may_have(&added.served[0].key)), (None, false));
-        added.failures.insert(
+        let actual: Vec<_> =
+            parse_resources("example.com", "v1", serde_json::from_str(document).unwrap()).collect();
+        assert_eq!(actual.len(), 1);
+        assert_eq!(actual[0].key.path("n", "a"), "/apis/example.com/v1/namespaces/n/foos/a");
+        assert!(actual[0].supports("deletecollection") && !actual[0].supports("get"));
+        let mut dynamic = DynamicResources { resources: actual, ..DynamicResources::default() };
+        assert_eq!(
+            (dynamic.failure_message(), dynamic.has_failed_for(&dynamic.resources[0].key)),
+            (None, false)
+        );
+        dynamic.failures.insert(
             "example.com/v1".into(),
             "the server is currently unable to handle the request".into(),
         );
-        assert!(added.may_have(&added.served[0].key));
+        assert!(dynamic.has_failed_for(&dynamic.resources[0].key));
         assert_eq!(
-            added.problem().unwrap(),
+            dynamic.failure_message().unwrap(),
             "Discovery failed for some groups, 1 failing: unable to retrieve the complete list of \
              server APIs: example.com/v1: the server is currently unable to handle the request"
         );

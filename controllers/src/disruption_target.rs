@@ -19,10 +19,10 @@ use crate::{
 context!(Context reads pods);
 
 /// The condition is stale if the pod has not been deleted within this time.
-const STALE: SignedDuration = SignedDuration::from_mins(2);
+const STALE_AFTER: SignedDuration = SignedDuration::from_mins(2);
 /// The reason that the kubelet sets. A condition with this reason is never reset, because
 /// termination by the kubelet can be slow.
-const BY_NODE: &str = "TerminationByKubelet";
+const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 
 /// Why a pod is disrupted, as its condition reports it.
 #[derive(Clone, Copy, Default)]
@@ -34,30 +34,34 @@ pub struct Cause<'a> {
 /// Time until an active pod's `DisruptionTarget` condition goes stale; `None` if there is no
 /// condition to reset.
 fn stale_in(pod: &Pod, now: Timestamp) -> Option<Duration> {
-    let marked = pod
-        .condition(condition_type::DISRUPTION_TARGET)
-        .filter(|one| one.status == ConditionStatus::True && one.reason != BY_NODE)?;
-    let left = STALE - now.duration_since(marked.last_transition_time.unwrap_or_default());
-    pod.is_active().then(|| Duration::try_from(left).unwrap_or_default())
+    let disrupted = pod.condition(condition_type::DISRUPTION_TARGET).filter(|condition| {
+        condition.status == ConditionStatus::True && condition.reason != TERMINATION_BY_KUBELET
+    })?;
+    let remaining =
+        STALE_AFTER - now.duration_since(disrupted.last_transition_time.unwrap_or_default());
+    pod.is_active().then(|| Duration::try_from(remaining).unwrap_or_default())
 }
 
 /// Starts the controller that resets stale conditions on pods that were never deleted.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("stale_pod_disruption");
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let after = change.new.as_ref().and_then(|pod| stale_in(pod, Timestamp::now()));
-        after.into_iter().for_each(|after| add.add_after(change.key.clone(), after));
+        let delay = change.new.as_ref().and_then(|pod| stale_in(pod, Timestamp::now()));
+        delay.into_iter().for_each(|delay| handler_queue.add_after(change.key.clone(), delay));
     });
     run::controller(context, &queue, "stale_pod_disruption", cancel, |context, key| async move {
         let Some(pod) = context.pods.get(&key.namespace, &key.name) else { return Ok(None) };
         match stale_in(&pod, Timestamp::now()) {
-            Some(Duration::ZERO) => {
-                write(&context, &pod, Some((ConditionStatus::False, Cause::default())), false)
-                    .await
-                    .map(|()| None)
-            }
-            after => Ok(after),
+            Some(Duration::ZERO) => patch_status(
+                &context,
+                &pod,
+                Some((ConditionStatus::False, Cause::default())),
+                false,
+            )
+            .await
+            .map(|()| None),
+            delay => Ok(delay),
         }
     })
 }
@@ -69,22 +73,23 @@ pub async fn mark(
     reason: &str,
     message: &str,
 ) -> Result<(), Error> {
-    write(context, pod, Some((ConditionStatus::True, Cause { reason, message })), false).await
+    patch_status(context, pod, Some((ConditionStatus::True, Cause { reason, message })), false)
+        .await
 }
 
 /// Sets a pod's phase to Failed when no kubelet is left to do so. This unblocks controllers that
 /// wait for the pod to terminate, such as the Job controller. The condition is set only if there is
 /// a `cause`. A terminal pod is left unchanged.
 pub async fn fail(context: &BaseContext, pod: &Pod, cause: Option<Cause<'_>>) -> Result<(), Error> {
-    if pod.has_ended() {
+    if pod.is_terminal() {
         return Ok(());
     }
-    write(context, pod, cause.map(|cause| (ConditionStatus::True, cause)), true).await
+    patch_status(context, pod, cause.map(|cause| (ConditionStatus::True, cause)), true).await
 }
 
 /// Patches the pod's status. `condition` is the new condition, if any; `failed` sets the Failed
 /// phase.
-async fn write(
+async fn patch_status(
     context: &BaseContext,
     pod: &Pod,
     condition: Option<(ConditionStatus, Cause<'_>)>,
@@ -150,9 +155,9 @@ mod tests {
             });
             serde_json::from_value::<Pod>(pod).unwrap_or_default()
         };
-        let marked = pod("True", "EvictionByEvictionAPI", "Running", None);
-        assert_eq!(stale_in(&marked, at(130)), Some(Duration::from_secs(90)));
-        assert_eq!(stale_in(&marked, at(900)), Some(Duration::ZERO));
+        let disrupted = pod("True", "EvictionByEvictionAPI", "Running", None);
+        assert_eq!(stale_in(&disrupted, at(130)), Some(Duration::from_secs(90)));
+        assert_eq!(stale_in(&disrupted, at(900)), Some(Duration::ZERO));
         let others = [
             pod("False", "", "Running", None),
             pod("True", "TerminationByKubelet", "Running", None),
@@ -177,7 +182,7 @@ mod tests {
             "metadata": {"name": "p", "namespace": "n"},
             "status": status,
         });
-        let is_spared = |pod: &Value| pod["status"]["conditions"][0]["status"] == "False";
-        testing::work_until_changed(&[start], [pod], [], ("v1/pods", "n/p"), is_spared).await;
+        let is_reset = |pod: &Value| pod["status"]["conditions"][0]["status"] == "False";
+        testing::run_until_object_matches(&[start], [pod], [], ("v1/pods", "n/p"), is_reset).await;
     }
 }

@@ -14,27 +14,27 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     endpoint_slice::{
-        MANAGED_BY, SERVICE_NAME, SliceTemplate, TRIGGERED,
-        arrange::{self, Group},
+        LAST_CHANGE_TRIGGER_TIME, MANAGED_BY, SERVICE_NAME, SliceTemplate, apply_plan,
         endpoint::address_type,
-        of_owner, write,
+        partition_by_owner,
+        plan::{self, EndpointGroup},
     },
     endpoints::Endpoints,
     pod_control::Owner,
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
 };
 
 context!(Context reads endpoint_slices, endpoints, services);
 
-const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
+const CONTROLLER_NAME: &str = "endpointslicemirroring-controller.k8s.io";
 /// Label of Endpoints that are not mirrored.
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
+const SKIP_MIRROR_LABEL: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// Annotation of Endpoints that are used as a leader election lock.
-const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
+const LEADER_ANNOTATION: &str = "control-plane.alpha.kubernetes.io/leader";
 /// Maximum number of addresses mirrored per subset.
 const ADDRESSES_MAX: usize = 1000;
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
@@ -80,39 +80,44 @@ fn text(value: &Value) -> &str {
 
 /// Repacks subsets as Kubernetes does: ports served by the same addresses are grouped, and an
 /// address listed as both ready and not ready counts as not ready.
-fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
-    let mut known: BTreeMap<AddressKey<'_>, &Value> = BTreeMap::new();
-    let mut offers: Vec<(Option<&Value>, Addresses<'_>)> = Vec::new();
-    for subset in list(&endpoints.subsets) {
-        let mut ports: Vec<Option<&Value>> = list(&subset["ports"]).map(Some).collect();
+fn repack_subsets(endpoints: &Endpoints) -> Vec<Subset<'_>> {
+    let mut by_key: BTreeMap<AddressKey<'_>, &Value> = BTreeMap::new();
+    let mut by_port: Vec<(Option<&Value>, Addresses<'_>)> = Vec::new();
+    for subset in items(&endpoints.subsets) {
+        let mut ports: Vec<Option<&Value>> = items(&subset["ports"]).map(Some).collect();
         if ports.is_empty() {
             ports.push(None);
         }
         for port in ports {
-            let at = offers.iter().position(|(other, _)| *other == port).unwrap_or(offers.len());
-            if at == offers.len() {
-                offers.push((port, Addresses::new()));
+            let index =
+                by_port.iter().position(|(other, _)| *other == port).unwrap_or(by_port.len());
+            if index == by_port.len() {
+                by_port.push((port, Addresses::new()));
             }
-            let ready = list(&subset["addresses"]).map(|address| (address, true));
-            let unready = list(&subset["notReadyAddresses"]).map(|address| (address, false));
+            let ready = items(&subset["addresses"]).map(|address| (address, true));
+            let unready = items(&subset["notReadyAddresses"]).map(|address| (address, false));
             for (address, ready) in ready.chain(unready) {
                 let key = AddressKey {
                     ip: text(&address["ip"]),
                     target_uid: text(&address["targetRef"]["uid"]),
                     hostname: text(&address["hostname"]),
                 };
-                known.entry(key).or_insert(address);
-                offers[at].1.entry(key).and_modify(|was| *was &= ready).or_insert(ready);
+                by_key.entry(key).or_insert(address);
+                by_port[index]
+                    .1
+                    .entry(key)
+                    .and_modify(|is_ready| *is_ready &= ready)
+                    .or_insert(ready);
             }
         }
     }
     let mut subsets: BTreeMap<Addresses<'_>, Vec<&Value>> = BTreeMap::new();
-    for (port, addresses) in offers {
+    for (port, addresses) in by_port {
         subsets.entry(addresses).or_default().extend(port);
     }
     let packed = subsets.into_iter().map(|(addresses, ports)| {
         let mut addresses: Vec<_> =
-            addresses.into_iter().map(|(key, ready)| (known[&key], ready)).collect();
+            addresses.into_iter().map(|(key, ready)| (by_key[&key], ready)).collect();
         addresses.sort_by_key(|(_, ready)| !ready);
         Subset { ports, addresses }
     });
@@ -120,9 +125,9 @@ fn packed(endpoints: &Endpoints) -> Vec<Subset<'_>> {
 }
 
 /// Converts an Endpoints object to groups of slice endpoints.
-pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
-    let mut groups: BTreeMap<(String, String), Group> = BTreeMap::new();
-    for Subset { ports, addresses } in packed(endpoints) {
+pub fn mirror(endpoints: &Endpoints) -> Vec<EndpointGroup> {
+    let mut groups: BTreeMap<(String, String), EndpointGroup> = BTreeMap::new();
+    for Subset { ports, addresses } in repack_subsets(endpoints) {
         let ports: Vec<Value> = ports
             .into_iter()
             .map(|port| {
@@ -139,7 +144,7 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
             let family = address_type(&ip);
             let group =
                 groups.entry((family.to_owned(), json!(ports).to_string())).or_insert_with(|| {
-                    Group {
+                    EndpointGroup {
                         address_type: family.to_owned(),
                         ports: json!(ports),
                         endpoints: Vec::new(),
@@ -152,8 +157,8 @@ pub fn mirror(endpoints: &Endpoints) -> Vec<Group> {
 }
 
 /// How many addresses are not mirrored, because their subsets have too many.
-fn skipped(endpoints: &Endpoints) -> usize {
-    packed(endpoints)
+fn count_skipped(endpoints: &Endpoints) -> usize {
+    repack_subsets(endpoints)
         .iter()
         .map(|subset| subset.addresses.len().saturating_sub(ADDRESSES_MAX))
         .sum()
@@ -164,70 +169,79 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let queue = run::queue("endpoint_slice_mirroring");
     run::enqueue_changed(&context.endpoints, &queue);
     run::enqueue_changed(&context.services, &queue);
-    let add = Arc::clone(&queue);
-    context.endpoint_slices.on_version(move |slice| {
+    let handler_queue = Arc::clone(&queue);
+    context.endpoint_slices.on_old_and_new(move |slice| {
         let meta = &slice.metadata;
-        if meta.label(MANAGED_BY) == MANAGER {
-            add.add(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
+        if meta.label(MANAGED_BY) == CONTROLLER_NAME {
+            handler_queue.add(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
         }
     });
     run::controller(context, &queue, "endpoint_slice_mirroring", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
-    let existing: Vec<_> =
-        existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
+    let existing = context.endpoint_slices.by_service(&key.namespace, &key.name);
+    let existing: Vec<_> = existing
+        .into_iter()
+        .filter(|slice| slice.metadata.label(MANAGED_BY) == CONTROLLER_NAME)
+        .collect();
     let endpoints = context.endpoints.get(&key.namespace, &key.name);
-    let unselective = context
+    let has_no_selector = context
         .services
         .get(&key.namespace, &key.name)
         .is_some_and(|service| service.spec.selector.is_empty());
     let mirrored = endpoints.as_ref().filter(|endpoints| {
         let meta = &endpoints.metadata;
-        unselective
-            && !meta.is_deleted()
-            && meta.label(SKIP) != "true"
-            && !meta.annotations.contains_key(LEADER)
+        has_no_selector
+            && !meta.is_terminating()
+            && meta.label(SKIP_MIRROR_LABEL) != "true"
+            && !meta.annotations.contains_key(LEADER_ANNOTATION)
     });
     let Some(endpoints) = mirrored else {
-        let arrangement = arrange::Arrangement { delete: existing, ..Default::default() };
+        let plan = plan::Plan { delete: existing, ..Default::default() };
         let meta = crate::model::Meta { namespace: key.namespace.clone(), ..Default::default() };
         let owner = Owner { key: ENDPOINTS, meta: &meta };
-        let frame = SliceTemplate {
+        let template = SliceTemplate {
             owner,
             labels: Default::default(),
             annotations: Default::default(),
             is_mirror: true,
-            changed: |_| {},
+            on_write: |_| {},
         };
-        return write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None);
+        return apply_plan(&context, &context.endpoint_slices, &template, plan)
+            .await
+            .map(|()| None);
     };
     let meta = &endpoints.metadata;
     let mut labels = (*meta.labels).clone();
     labels.insert(SERVICE_NAME.to_owned(), key.name.clone());
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
     let mut annotations = (*meta.annotations).clone();
-    annotations.remove(TRIGGERED);
-    let frame = SliceTemplate {
+    annotations.remove(LAST_CHANGE_TRIGGER_TIME);
+    let template = SliceTemplate {
         owner: Owner { key: ENDPOINTS, meta },
         labels,
         annotations,
         is_mirror: true,
-        changed: |_| {},
+        on_write: |_| {},
     };
-    let skipped = skipped(endpoints);
+    let skipped = count_skipped(endpoints);
     if skipped > 0 {
-        let words = format!(
+        let message = format!(
             "A max of {ADDRESSES_MAX} addresses can be mirrored to EndpointSlices per Endpoints \
              subset. {skipped} addresses were skipped"
         );
-        frame.owner.record_event(&context, EventType::Warning, "TooManyAddressesToMirror", words);
+        template.owner.record_event(
+            &context,
+            EventType::Warning,
+            "TooManyAddressesToMirror",
+            message,
+        );
     }
-    let (existing, others) = of_owner(existing, meta);
-    let mut arrangement = arrange::arrange(&existing, mirror(endpoints));
-    arrangement.delete.extend(others);
-    write(&context, &context.endpoint_slices, &frame, arrangement).await.map(|()| None)
+    let (existing, stale) = partition_by_owner(existing, meta);
+    let mut plan = plan::plan(&existing, mirror(endpoints));
+    plan.delete.extend(stale);
+    apply_plan(&context, &context.endpoint_slices, &template, plan).await.map(|()| None)
 }
 
 #[cfg(test)]
@@ -249,7 +263,7 @@ mod tests {
             },
         ]);
         let groups = mirror(&Endpoints { subsets, ..Endpoints::default() });
-        let shown: Vec<_> = groups
+        let summary: Vec<_> = groups
             .iter()
             .map(|group| {
                 (
@@ -259,7 +273,7 @@ mod tests {
                 )
             })
             .collect();
-        assert_eq!(shown, [("IPv4", 2, 80), ("IPv4", 1, 81), ("IPv6", 1, 80)]);
+        assert_eq!(summary, [("IPv4", 2, 80), ("IPv4", 1, 81), ("IPv6", 1, 80)]);
         assert_eq!(
             groups[0].endpoints[1],
             json!({"addresses": ["10.0.0.2"], "conditions": {"ready": false}})
@@ -284,7 +298,7 @@ mod tests {
             subset("y", json!([a]), json!([])),
             subset("z", json!([a, b]), json!([a]))
         ]);
-        let shown = |group: &Group| {
+        let summary = |group: &EndpointGroup| {
             let ready = group
                 .endpoints
                 .iter()
@@ -296,13 +310,13 @@ mod tests {
             (2, json!([["10.0.0.1", true]])),
             (1, json!([["10.0.0.2", true], ["10.0.0.1", false]])),
         ];
-        assert_eq!(groups.iter().map(shown).collect::<Vec<_>>(), both);
+        assert_eq!(groups.iter().map(summary).collect::<Vec<_>>(), both);
     }
 
     #[tokio::test(start_paused = true)]
     async fn too_many_addresses_record_an_event() {
         let addresses: Vec<_> = (0..1002)
-            .map(|number| json!({"ip": format!("10.0.{}.{}", number / 200, number % 200)}))
+            .map(|index| json!({"ip": format!("10.0.{}.{}", index / 200, index % 200)}))
             .collect();
         let meta = json!({"name": "s", "namespace": "n"});
         let subsets = json!([{"addresses": addresses, "ports": [{"port": 80}]}]);
@@ -314,14 +328,14 @@ mod tests {
             "metadata": meta,
             "spec": {"ports": [{"port": 80}]},
         });
-        let words = "A max of 1000 addresses can be mirrored to EndpointSlices per Endpoints \
+        let message = "A max of 1000 addresses can be mirrored to EndpointSlices per Endpoints \
                      subset. 2 addresses were skipped";
-        assert!(crate::testing::records_event(&[start], [endpoints, service], words).await);
+        assert!(crate::testing::records_event(&[start], [endpoints, service], message).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn annotation_removed_from_endpoints_is_removed_from_slices() {
-        let of = |kind: &str, rest: Value| {
+        let build_object = |kind: &str, rest: Value| {
             let mut object = json!({
                 "apiVersion": "v1",
                 "kind": kind,
@@ -332,8 +346,8 @@ mod tests {
         };
         let ports = json!([{"port": 80, "protocol": "TCP", "name": ""}]);
         let objects = [
-            of("Service", json!({"spec": {"ports": [{"port": 80}]}})),
-            of(
+            build_object("Service", json!({"spec": {"ports": [{"port": 80}]}})),
+            build_object(
                 "Endpoints",
                 json!({"subsets": [{"addresses": [{"ip": "10.0.0.1"}], "ports": ports}]}),
             ),
@@ -346,14 +360,14 @@ mod tests {
                 "metadata": {
                     "name": "s-1",
                     "namespace": "n",
-                    "labels": {SERVICE_NAME: "s", MANAGED_BY: MANAGER},
+                    "labels": {SERVICE_NAME: "s", MANAGED_BY: CONTROLLER_NAME},
                     "ownerReferences": [{"uid": "Endpoints"}],
                     "annotations": {"old": "yes"},
                 },
             }),
         ];
         let slice = ("discovery.k8s.io/v1/endpointslices", "n/s-1");
-        let is_bare = |slice: &Value| slice["metadata"]["annotations"]["old"].is_null();
-        crate::testing::work_until_changed(&[start], objects, [], slice, is_bare).await;
+        let is_removed = |slice: &Value| slice["metadata"]["annotations"]["old"].is_null();
+        crate::testing::run_until_object_matches(&[start], objects, [], slice, is_removed).await;
     }
 }

@@ -16,19 +16,19 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     endpoint_slice::{
-        self, Service, ServiceType, TRIGGERED,
+        self, LAST_CHANGE_TRIGGER_TIME, Service, ServiceType,
         endpoint::{self, address_type},
     },
-    model::{Bare, Labels, Meta, Pod, objects},
+    model::{Labels, Meta, PartialObjectMetadata, Pod, objects},
     pod_control::reference,
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads endpoints, services, pods);
 
 /// Label on the Endpoints that this controller manages.
 const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
-const MANAGER: &str = "endpoint-controller";
+const CONTROLLER_NAME: &str = "endpoint-controller";
 /// Maximum number of addresses per object. Any excess is dropped, and the `OVER_CAPACITY`
 /// annotation is set.
 const ADDRESSES_MAX: usize = 1000;
@@ -71,56 +71,64 @@ pub struct DesiredSubsets {
 #[must_use]
 pub fn desired_subsets(service: &Service, pods: &[Arc<Pod>]) -> DesiredSubsets {
     let family = service.spec.ip_families.first().map_or("IPv4", String::as_str);
-    let mut found: BTreeMap<String, (Vec<Value>, Subset)> = BTreeMap::new();
-    let all = service.spec.publish_not_ready_addresses;
-    let own =
-        pods.iter().filter(|pod| service.selects(&pod.metadata.labels) && endpoint::counts(pod));
-    for pod in own.filter(|pod| all || !pod.metadata.is_deleted()) {
+    let mut by_ports: BTreeMap<String, (Vec<Value>, Subset)> = BTreeMap::new();
+    let publish_not_ready = service.spec.publish_not_ready_addresses;
+    let selected = pods.iter().filter(|pod| {
+        service.selects(&pod.metadata.labels) && endpoint::is_endpoint_candidate(pod)
+    });
+    for pod in selected.filter(|pod| publish_not_ready || !pod.metadata.is_terminating()) {
         let mut ips = pod.status.pod_ips.iter().map(|ip| ip.ip.as_str());
         let Some(ip) = ips.find(|ip| address_type(ip) == family) else { continue };
         let port = |port: &endpoint_slice::ServicePort| {
-            let mut one =
-                json!({ "port": endpoint::target(port, pod)?, "protocol": port.protocol });
+            let mut entry = json!({
+                "port": endpoint::resolve_target_port(port, pod)?,
+                "protocol": port.protocol,
+            });
             if !port.name.is_empty() {
-                one["name"] = json!(port.name);
+                entry["name"] = json!(port.name);
             }
             if let Some(protocol) = &port.app_protocol {
-                one["appProtocol"] = json!(protocol);
+                entry["appProtocol"] = json!(protocol);
             }
-            Some(one)
+            Some(entry)
         };
         let ports: Vec<Value> = service.spec.ports.iter().filter_map(port).collect();
         if ports.is_empty() && !service.spec.ports.is_empty() {
             continue;
         }
         let (_, subset) =
-            found.entry(json!(ports).to_string()).or_insert_with(|| (ports, Subset::default()));
-        let list = if all || pod.is_ready() { &mut subset.ready } else { &mut subset.unready };
+            by_ports.entry(json!(ports).to_string()).or_insert_with(|| (ports, Subset::default()));
+        let list = if publish_not_ready || pod.is_ready() {
+            &mut subset.ready
+        } else {
+            &mut subset.unready
+        };
         list.push(address(service, pod, ip));
     }
-    let (ports, mut found): (Vec<Vec<Value>>, Vec<Subset>) = found.into_values().unzip();
+    let (ports, mut by_ports): (Vec<Vec<Value>>, Vec<Subset>) = by_ports.into_values().unzip();
     // Ready addresses take priority.
-    let ready = truncate(found.iter_mut().map(|subset| &mut subset.ready).collect(), ADDRESSES_MAX);
+    let ready =
+        truncate(by_ports.iter_mut().map(|subset| &mut subset.ready).collect(), ADDRESSES_MAX);
     let unready = truncate(
-        found.iter_mut().map(|subset| &mut subset.unready).collect(),
+        by_ports.iter_mut().map(|subset| &mut subset.unready).collect(),
         ADDRESSES_MAX.saturating_sub(ready),
     );
     let truncated = ready + unready > ADDRESSES_MAX;
     let mut subsets = Vec::new();
-    for (ports, subset) in ports.into_iter().zip(found) {
+    for (ports, subset) in ports.into_iter().zip(by_ports) {
         // The API server rejects a subset without addresses.
         if subset.ready.is_empty() && subset.unready.is_empty() {
             continue;
         }
-        let mut whole = json!({});
+        let mut object = json!({});
         for (name, list) in
             [("addresses", subset.ready), ("notReadyAddresses", subset.unready), ("ports", ports)]
         {
             if !list.is_empty() {
-                whole[name] = json!(list);
+                object[name] = json!(list);
             }
         }
-        subsets.push(whole);
+        subsets.push(object);
     }
     DesiredSubsets { subsets, truncated }
 }
@@ -148,24 +156,24 @@ fn truncate(mut lists: Vec<&mut Vec<Value>>, mut capacity: usize) -> usize {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint");
     run::enqueue_changed(&context.services, &queue);
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     let pods = Arc::clone(&context.pods);
-    let enqueue = move |key| add.add_after(key, run::batch_period(pods.count()));
-    endpoint_slice::on_services_of_pods(&context.services, &context.pods, enqueue.clone());
-    context.endpoints.on_version(move |endpoints| {
-        if endpoints.metadata.label(MANAGED_BY) == MANAGER {
+    let enqueue = move |key| handler_queue.add_after(key, run::batch_period(pods.count()));
+    endpoint_slice::on_pod_endpoint_change(&context.services, &context.pods, enqueue.clone());
+    context.endpoints.on_old_and_new(move |endpoints| {
+        if endpoints.metadata.label(MANAGED_BY) == CONTROLLER_NAME {
             enqueue(endpoints.metadata.key());
         }
     });
     run::controller(context, &queue, "endpoint", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let have = context.endpoints.get(&key.namespace, &key.name);
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
+    let existing = context.endpoints.get(&key.namespace, &key.name);
     let Some(service) = context.services.get(&key.namespace, &key.name) else {
         // Endpoints are deleted with their Service, even if they are user-managed.
-        let Some(have) = have else { return Ok(None) };
-        let options = DeleteOptions::with_uid(&have.metadata.uid);
+        let Some(existing) = existing else { return Ok(None) };
+        let options = DeleteOptions::with_uid(&existing.metadata.uid);
         return ignore_not_found(
             context.client().delete(ENDPOINTS, &key.namespace, &key.name, &options).await,
         )
@@ -177,22 +185,26 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
     let DesiredSubsets { subsets, truncated } = desired_subsets(&service, &pods);
     let mut labels = endpoint_slice::labels(&service);
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
-    if let Some(have) = &have {
-        let known = have.subsets.as_array().map_or(&[][..], Vec::as_slice);
-        let marked = have.metadata.annotations.contains_key(OVER_CAPACITY);
-        if known == subsets && *have.metadata.labels == labels && marked == truncated {
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
+    if let Some(existing) = &existing {
+        let existing_subsets = existing.subsets.as_array().map_or(&[][..], Vec::as_slice);
+        let is_over_capacity = existing.metadata.annotations.contains_key(OVER_CAPACITY);
+        if existing_subsets == subsets
+            && *existing.metadata.labels == labels
+            && is_over_capacity == truncated
+        {
             return Ok(None);
         }
     }
-    let mut annotations =
-        have.as_ref().map_or_else(Labels::new, |have| Labels::clone(&have.metadata.annotations));
+    let mut annotations = existing
+        .as_ref()
+        .map_or_else(Labels::new, |existing| Labels::clone(&existing.metadata.annotations));
     annotations.remove(OVER_CAPACITY);
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     }
-    if let Some(at) = endpoint::triggered(&service, &pods) {
-        annotations.insert(TRIGGERED.to_owned(), at.to_string());
+    if let Some(at) = endpoint::last_change_trigger_time(&service, &pods) {
+        annotations.insert(LAST_CHANGE_TRIGGER_TIME.to_owned(), at.to_string());
     }
     let mut body = json!({
         "apiVersion": "v1",
@@ -206,15 +218,15 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         "subsets": subsets,
     });
     let client = context.client();
-    let written: Result<Bare, _> = match &have {
-        Some(have) => {
-            body["metadata"]["resourceVersion"] = json!(have.metadata.resource_version);
+    let written: Result<PartialObjectMetadata, _> = match &existing {
+        Some(existing) => {
+            body["metadata"]["resourceVersion"] = json!(existing.metadata.resource_version);
             // Without the UID, the update would recreate Endpoints that were just deleted with
             // their Service.
-            body["metadata"]["uid"] = json!(have.metadata.uid);
+            body["metadata"]["uid"] = json!(existing.metadata.uid);
             // Preserve the fields that other clients manage.
-            body["metadata"]["finalizers"] = json!(have.metadata.finalizers);
-            body["metadata"]["ownerReferences"] = json!(have.metadata.owner_references);
+            body["metadata"]["finalizers"] = json!(existing.metadata.finalizers);
+            body["metadata"]["ownerReferences"] = json!(existing.metadata.owner_references);
             client.update(ENDPOINTS, &key.namespace, &key.name, &body).await
         }
         None => client.create(ENDPOINTS, &key.namespace, &body).await,
@@ -222,14 +234,19 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     match written {
         Ok(written) => {
             let version = written.metadata.resource_version;
-            let before = have.map(|have| have.metadata.resource_version.clone());
-            let now = || {
+            let before = existing.map(|existing| existing.metadata.resource_version.clone());
+            let cached_version = || {
                 context
                     .endpoints
                     .get(&key.namespace, &key.name)
-                    .map(|now| now.metadata.resource_version.clone())
+                    .map(|cached_version| cached_version.metadata.resource_version.clone())
             };
-            wait_for_cache(|| now().is_some_and(|now| now == version || Some(now) != before)).await;
+            wait_for_cache(|| {
+                cached_version().is_some_and(|cached_version| {
+                    cached_version == version || Some(cached_version) != before
+                })
+            })
+            .await;
             Ok(None)
         }
         Err(error) => {
@@ -237,18 +254,18 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
                 && !error.is_namespace_terminating()
                 && !error.is_already_exists()
             {
-                let verb = if have.is_some() { "update" } else { "create" };
-                let reason = if have.is_some() {
+                let verb = if existing.is_some() { "update" } else { "create" };
+                let reason = if existing.is_some() {
                     "FailedToUpdateEndpoint"
                 } else {
                     "FailedToCreateEndpoint"
                 };
-                let words = format!("Failed to {verb} endpoint {key}: {error}");
+                let message = format!("Failed to {verb} endpoint {key}: {error}");
                 context.recorder.by("endpoint-controller").event(
                     &reference(&service.metadata, SERVICES),
                     EventType::Warning,
                     reason,
-                    words,
+                    message,
                 );
             }
             Err(error)
@@ -274,20 +291,20 @@ mod tests {
             .unwrap()
     }
 
-    fn pod(number: usize, ready: &str) -> Arc<Pod> {
-        pod_with(number, ready, &json!({"nodeName": "x"}))
+    fn pod(index: usize, ready: &str) -> Arc<Pod> {
+        pod_with(index, ready, &json!({"nodeName": "x"}))
     }
 
-    fn pod_with(number: usize, ready: &str, spec: &Value) -> Arc<Pod> {
+    fn pod_with(index: usize, ready: &str, spec: &Value) -> Arc<Pod> {
         let meta = json!({
-            "name": format!("p{number}"),
+            "name": format!("p{index}"),
             "namespace": "n",
-            "uid": format!("u{number}"),
+            "uid": format!("u{index}"),
             "labels": {"app": "web"},
         });
         let status = json!({
             "phase": "Running",
-            "podIPs": [{"ip": format!("10.0.{}.{}", number / 250, number % 250)}],
+            "podIPs": [{"ip": format!("10.0.{}.{}", index / 250, index % 250)}],
             "conditions": [{"type": "Ready", "status": ready}],
         });
         Arc::new(
@@ -298,25 +315,25 @@ mod tests {
 
     #[test]
     fn ready_and_unready_addresses_share_a_subset() {
-        let DesiredSubsets { subsets: found, truncated } = desired_subsets(
+        let DesiredSubsets { subsets: actual, truncated } = desired_subsets(
             &service(json!({})),
             &[pod(2, "True"), pod(1, "True"), pod(3, "False")],
         );
         let ips = |list: &str| {
-            found[0][list]
+            actual[0][list]
                 .as_array()
                 .unwrap()
                 .iter()
-                .map(|one| one["ip"].as_str().unwrap())
+                .map(|address| address["ip"].as_str().unwrap())
                 .collect::<Vec<_>>()
         };
         assert_eq!(
             (ips("addresses"), ips("notReadyAddresses"), truncated),
             (vec!["10.0.0.1", "10.0.0.2"], vec!["10.0.0.3"], false)
         );
-        assert_eq!(found[0]["ports"], json!([{"name": "http", "port": 8080, "protocol": "TCP"}]));
+        assert_eq!(actual[0]["ports"], json!([{"name": "http", "port": 8080, "protocol": "TCP"}]));
         assert_eq!(
-            found[0]["addresses"][0]["targetRef"],
+            actual[0]["addresses"][0]["targetRef"],
             json!({"kind": "Pod", "namespace": "n", "name": "p1", "uid": "u1"})
         );
         assert!(desired_subsets(&service(json!({})), &[]).subsets.is_empty());
@@ -324,10 +341,10 @@ mod tests {
 
     #[test]
     fn addresses_are_truncated_at_1000() {
-        let pods: Vec<_> = (0..1001).map(|number| pod(number, "True")).collect();
-        let DesiredSubsets { subsets: found, truncated } =
+        let pods: Vec<_> = (0..1001).map(|index| pod(index, "True")).collect();
+        let DesiredSubsets { subsets: actual, truncated } =
             desired_subsets(&service(json!({})), &pods);
-        assert_eq!((found[0]["addresses"].as_array().unwrap().len(), truncated), (1000, true));
+        assert_eq!((actual[0]["addresses"].as_array().unwrap().len(), truncated), (1000, true));
     }
 
     #[test]
@@ -349,9 +366,9 @@ mod tests {
                 }
             }
             let length = |list: &Value| list.as_array().map_or(0, Vec::len);
-            let DesiredSubsets { subsets: found, truncated } = desired_subsets(&service, &pods);
+            let DesiredSubsets { subsets: actual, truncated } = desired_subsets(&service, &pods);
             assert!(truncated);
-            found
+            actual
                 .iter()
                 .map(|subset| (length(&subset["addresses"]), length(&subset["notReadyAddresses"])))
                 .collect::<Vec<_>>()
@@ -364,12 +381,12 @@ mod tests {
 
     #[test]
     fn headless_service_without_ports_publishes_not_ready_addresses() {
-        let DesiredSubsets { subsets: found, .. } = desired_subsets(
+        let DesiredSubsets { subsets: actual, .. } = desired_subsets(
             &service(json!({"ports": [], "clusterIP": "None", "publishNotReadyAddresses": true})),
             &[pod(1, "False")],
         );
         assert_eq!(
-            (found[0]["addresses"].as_array().unwrap().len(), found[0].get("ports")),
+            (actual[0]["addresses"].as_array().unwrap().len(), actual[0].get("ports")),
             (1, None)
         );
     }
@@ -397,18 +414,18 @@ mod tests {
             "metadata": metadata,
             "subsets": subsets,
         });
-        let is_as_wanted = |endpoints: &Value| {
+        let is_expected = |endpoints: &Value| {
             let meta = &endpoints["metadata"];
             endpoints["subsets"][0].is_null()
                 && meta["finalizers"][0] == "a.io/b"
                 && meta["ownerReferences"][0]["uid"] == "o"
         };
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             [service, endpoints],
             [],
             ("v1/endpoints", "n/web"),
-            is_as_wanted,
+            is_expected,
         )
         .await;
     }

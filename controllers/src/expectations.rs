@@ -20,7 +20,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(300);
 /// Namespace and UID of an owner.
 type OwnerKey = (String, String);
 
-fn key_of(owner: &Meta) -> OwnerKey {
+fn owner_key(owner: &Meta) -> OwnerKey {
     (owner.namespace.clone(), owner.uid.clone())
 }
 
@@ -49,46 +49,49 @@ impl PendingCreate<'_> {
 
 impl Drop for PendingCreate<'_> {
     fn drop(&mut self) {
-        self.expectations.lower(&key_of(self.owner));
+        self.expectations.decrement(&owner_key(self.owner));
     }
 }
 
 impl Expectations {
     /// Counts a pod that is about to be created.
     pub fn expect_create<'a>(&'a self, owner: &'a Meta) -> PendingCreate<'a> {
-        let mut all = self.0.lock();
+        let mut by_owner = self.0.lock();
         let now = Instant::now();
-        all.retain(|_, expectation| now < expectation.expires_at);
-        let count = all.get(&key_of(owner)).map_or(0, |expectation| expectation.count);
-        all.insert(key_of(owner), Expectation { count: count + 1, expires_at: now + TIMEOUT });
+        by_owner.retain(|_, expectation| now < expectation.expires_at);
+        let count = by_owner.get(&owner_key(owner)).map_or(0, |expectation| expectation.count);
+        by_owner
+            .insert(owner_key(owner), Expectation { count: count + 1, expires_at: now + TIMEOUT });
         PendingCreate { expectations: self, owner }
     }
 
     /// Time until the owner's expectations expire; `None` if it has none. Call this before reading
     /// its pods from the cache.
-    pub fn wait_of(&self, owner: &Meta) -> Option<Duration> {
-        let expires_at = self.0.lock().get(&key_of(owner))?.expires_at;
-        expires_at.checked_duration_since(Instant::now()).filter(|left| !left.is_zero())
+    pub fn time_until_expiry(&self, owner: &Meta) -> Option<Duration> {
+        let expires_at = self.0.lock().get(&owner_key(owner))?.expires_at;
+        expires_at.checked_duration_since(Instant::now()).filter(|remaining| !remaining.is_zero())
     }
 
-    fn lower(&self, owner: &OwnerKey) {
-        let mut all = self.0.lock();
-        let Some(Expectation { count, .. }) = all.get_mut(owner) else { return };
+    fn decrement(&self, owner: &OwnerKey) {
+        let mut by_owner = self.0.lock();
+        let Some(Expectation { count, .. }) = by_owner.get_mut(owner) else { return };
         *count -= 1;
         if *count == 0 {
-            all.remove(owner);
+            by_owner.remove(owner);
         }
     }
 }
 
 /// Satisfies one expectation of the owner for each pod that appears in the cache.
 pub fn listen(context: &Arc<Context>) {
-    let all = Arc::clone(context);
+    let handler_context = Arc::clone(context);
     context.pods.on_change(move |change| {
         let Some(pod) = &change.new else { return };
         let is_new = change.old.as_ref().is_none_or(|old| old.metadata.uid != pod.metadata.uid);
         if is_new && let Some(owner) = pod.metadata.controller() {
-            all.expectations.lower(&(pod.metadata.namespace.clone(), owner.uid.clone()));
+            handler_context
+                .expectations
+                .decrement(&(pod.metadata.namespace.clone(), owner.uid.clone()));
         }
     });
 }
@@ -105,12 +108,12 @@ mod tests {
     /// `path`.
     async fn requests(
         objects: [Value; 2],
-        documents: impl IntoIterator<Item = (&'static str, Value)>,
+        responses: impl IntoIterator<Item = (&'static str, Value)>,
         path: &str,
     ) -> usize {
         let controllers =
             vec![Controller::new(replica_set::start), Controller::new(daemon_set::start)];
-        testing::requests_by_path_within(controllers, objects, documents, Duration::from_secs(30))
+        testing::count_requests_by_path(controllers, objects, responses, Duration::from_secs(30))
             .await
             .remove(path)
             .unwrap_or(0)
@@ -137,9 +140,10 @@ mod tests {
         replicas["spec"]["replicas"] = json!(1);
         for owner in [replicas, set("DaemonSet")] {
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-            let stalled = [("/api/v1/pods", testing::frozen(&[]))];
-            let made = requests([owner.clone(), node], stalled, "/api/v1/namespaces/n/pods").await;
-            assert_eq!(made, 1, "{owner}");
+            let stalled = [("/api/v1/pods", testing::stalled_list(&[]))];
+            let creates =
+                requests([owner.clone(), node], stalled, "/api/v1/namespaces/n/pods").await;
+            assert_eq!(creates, 1, "{owner}");
         }
     }
 
@@ -152,10 +156,10 @@ mod tests {
             (set("DaemonSet"), "/apis/apps/v1/namespaces/n/daemonsets/web/status"),
         ] {
             let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
-            let refusal = json!(Status::failure(500, "InternalError", "not now"));
-            let documents = [("/api/v1/pods", testing::frozen(&[])), (status, refusal)];
-            let tried = requests([owner, node], documents, status).await;
-            assert!(tried > 1, "{status} was tried {tried} times");
+            let rejection = json!(Status::failure(500, "InternalError", "not now"));
+            let responses = [("/api/v1/pods", testing::stalled_list(&[])), (status, rejection)];
+            let attempts = requests([owner, node], responses, status).await;
+            assert!(attempts > 1, "{status} was tried {attempts} times");
         }
     }
 
@@ -164,18 +168,22 @@ mod tests {
         let expectations = Expectations::default();
         let owner = Meta::default();
         drop(expectations.expect_create(&owner));
-        assert_eq!(expectations.wait_of(&owner), None, "a failed create withdraws the expectation");
+        assert_eq!(
+            expectations.time_until_expiry(&owner),
+            None,
+            "a failed create withdraws the expectation"
+        );
         let pending = expectations.expect_create(&owner);
-        expectations.lower(&key_of(&owner));
+        expectations.decrement(&owner_key(&owner));
         pending.confirm();
         assert_eq!(
-            expectations.wait_of(&owner),
+            expectations.time_until_expiry(&owner),
             None,
             "the watch event arrived before the create response"
         );
         expectations.expect_create(&owner).confirm();
-        assert_eq!(expectations.wait_of(&owner), Some(TIMEOUT));
+        assert_eq!(expectations.time_until_expiry(&owner), Some(TIMEOUT));
         tokio::time::advance(TIMEOUT).await;
-        assert_eq!(expectations.wait_of(&owner), None);
+        assert_eq!(expectations.time_until_expiry(&owner), None);
     }
 }

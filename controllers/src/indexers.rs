@@ -6,8 +6,8 @@ use kontiki_client::reflector::Reflector;
 use serde::de::DeserializeOwned;
 
 use crate::{
-    device_taint_eviction::DeviceSlice,
-    endpoint_slice::Slice,
+    device_taint_eviction::ResourceSlice,
+    endpoint_slice::EndpointSlice,
     model::{Labels, Meta, Object, Pod},
     resource_claim::ResourceClaim,
     shared_informer::SharedInformer,
@@ -39,7 +39,7 @@ pub fn owner_keys<T: Object>(object: &T) -> Vec<String> {
 }
 
 /// Indexes an EndpointSlice by its Service name label.
-pub fn service_keys(slice: &Slice) -> Vec<String> {
+pub fn service_keys(slice: &EndpointSlice) -> Vec<String> {
     let service = slice.metadata.label(crate::endpoint_slice::SERVICE_NAME);
     vec![format!("service/{}/{service}", slice.metadata.namespace)]
 }
@@ -55,7 +55,7 @@ pub fn pod_keys(pod: &Pod) -> Vec<String> {
     if !pod.spec.node_name.is_empty() {
         keys.push(format!("node/{}", pod.spec.node_name));
     }
-    keys.extend(pod.claims().map(|claim| format!("claim/{claim}")));
+    keys.extend(pod.pvc_keys().map(|claim| format!("claim/{claim}")));
     keys
 }
 
@@ -87,7 +87,7 @@ pub fn claim_keys(claim: &ResourceClaim) -> Vec<String> {
 }
 
 /// Indexes a ResourceSlice by its pool.
-pub fn device_slice_keys(slice: &DeviceSlice) -> Vec<String> {
+pub fn resource_slice_keys(slice: &ResourceSlice) -> Vec<String> {
     vec![pool_key(&slice.spec.driver, &slice.spec.pool.name)]
 }
 
@@ -101,10 +101,13 @@ pub fn attachment_keys(attachment: &Attachment) -> Vec<String> {
 }
 
 /// Objects that an owner controls, and the orphans in its namespace.
-pub fn near<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    let mut found = owned(reflector, owner);
-    found.extend(reflector.indexed(&orphan_key(&owner.namespace)));
-    found
+pub fn owned_and_orphaned<T: Object + DeserializeOwned>(
+    reflector: &Reflector<T>,
+    owner: &Meta,
+) -> Vec<Arc<T>> {
+    let mut objects = owned(reflector, owner);
+    objects.extend(reflector.indexed(&orphan_key(&owner.namespace)));
+    objects
 }
 
 /// Objects that an owner controls.
@@ -147,7 +150,7 @@ impl SharedInformer<Attachment> {
     }
 
     /// VolumeAttachments of a CSI volume, through every PersistentVolume that refers to it.
-    pub fn of_source(
+    pub fn by_source(
         &self,
         volumes: &SharedInformer<Volume>,
         source: &DriverSource,
@@ -160,23 +163,23 @@ impl SharedInformer<Attachment> {
     }
 }
 
-impl SharedInformer<DeviceSlice> {
+impl SharedInformer<ResourceSlice> {
     /// ResourceSlices of a device pool.
-    pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<DeviceSlice>> {
+    pub fn by_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceSlice>> {
         self.indexed(&pool_key(driver, pool))
     }
 }
 
 impl SharedInformer<ResourceClaim> {
     /// ResourceClaims with devices allocated from a pool.
-    pub fn of_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
+    pub fn by_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
         self.indexed(&pool_key(driver, pool))
     }
 }
 
-impl SharedInformer<Slice> {
+impl SharedInformer<EndpointSlice> {
     /// EndpointSlices labelled with a Service's name.
-    pub fn of_service(&self, namespace: &str, service: &str) -> Vec<Arc<Slice>> {
+    pub fn by_service(&self, namespace: &str, service: &str) -> Vec<Arc<EndpointSlice>> {
         self.indexed(&format!("service/{namespace}/{service}"))
     }
 }

@@ -22,13 +22,13 @@ use crate::{
     context::BaseContext,
     cron_job::CronJob,
     daemon_set::DaemonSet,
-    device_taint_eviction::DeviceSlice,
+    device_taint_eviction::ResourceSlice,
     disruption::PodDisruptionBudget,
-    endpoint_slice::{Service, Slice},
+    endpoint_slice::{EndpointSlice, Service},
     endpoints::Endpoints,
     indexers,
     job::Job,
-    model::{Bare, Object, Pod, ReplicationController, Workload},
+    model::{Object, PartialObjectMetadata, Pod, ReplicationController, Workload},
     namespace::Namespace,
     node_lifecycle::{Lease, Node},
     resource_claim::ResourceClaim,
@@ -56,7 +56,7 @@ macro_rules! informers {
         impl Informers {
             /// Creates the informers without starting them.
             pub fn new(client: &Client) -> Self {
-                Self { $($name: Arc::new(SharedInformer::with(client, $key, $options, $index)),)* }
+                Self { $($name: Arc::new(SharedInformer::new(client, $key, $options, $index)),)* }
             }
 
             /// Every informer, through an interface that gives no access to its cache.
@@ -127,15 +127,15 @@ impl Dependencies {
     }
 }
 
-fn all() -> ReflectorOptions {
+fn unfiltered() -> ReflectorOptions {
     ReflectorOptions::default()
 }
 
-fn within(namespace: &str) -> ReflectorOptions {
+fn in_namespace(namespace: &str) -> ReflectorOptions {
     ReflectorOptions { namespace: namespace.to_owned(), ..ReflectorOptions::default() }
 }
 
-fn named(name: &str) -> ReflectorOptions {
+fn with_name(name: &str) -> ReflectorOptions {
     ReflectorOptions {
         field_selector: format!("metadata.name={name}"),
         ..ReflectorOptions::default()
@@ -145,42 +145,42 @@ fn named(name: &str) -> ReflectorOptions {
 informers! {
     /// Pods, indexed by owner, label, node and PersistentVolumeClaim. Orphaned pods are indexed by
     /// namespace instead of owner.
-    pods: Pod = PODS, all(), indexers::pod_keys;
+    pods: Pod = PODS, unfiltered(), indexers::pod_keys;
     /// ReplicaSets, by owner.
-    replica_sets: Workload = REPLICA_SETS, all(), indexers::owner_keys;
-    replication_controllers: ReplicationController = REPLICATION_CONTROLLERS, all(), indexers::no_keys;
-    deployments: Workload = DEPLOYMENTS, all(), indexers::no_keys;
-    daemon_sets: DaemonSet = DAEMON_SETS, all(), indexers::no_keys;
-    stateful_sets: StatefulSet = STATEFUL_SETS, all(), indexers::no_keys;
+    replica_sets: Workload = REPLICA_SETS, unfiltered(), indexers::owner_keys;
+    replication_controllers: ReplicationController = REPLICATION_CONTROLLERS, unfiltered(), indexers::no_keys;
+    deployments: Workload = DEPLOYMENTS, unfiltered(), indexers::no_keys;
+    daemon_sets: DaemonSet = DAEMON_SETS, unfiltered(), indexers::no_keys;
+    stateful_sets: StatefulSet = STATEFUL_SETS, unfiltered(), indexers::no_keys;
     /// ControllerRevisions, by owner.
-    controller_revisions: ControllerRevision = CONTROLLER_REVISIONS, all(), indexers::owner_keys;
+    controller_revisions: ControllerRevision = CONTROLLER_REVISIONS, unfiltered(), indexers::owner_keys;
     /// Jobs, by owner.
-    jobs: Job = JOBS, all(), indexers::owner_keys;
-    cron_jobs: CronJob = CRON_JOBS, all(), indexers::no_keys;
-    budgets: PodDisruptionBudget = POD_DISRUPTION_BUDGETS, all(), indexers::no_keys;
-    quotas: ResourceQuota = RESOURCE_QUOTAS, all(), indexers::no_keys;
-    autoscalers: HorizontalPodAutoscaler = HORIZONTAL_POD_AUTOSCALERS, all(), indexers::no_keys;
-    services: Service = SERVICES, all(), indexers::no_keys;
-    endpoint_slices: Slice = ENDPOINT_SLICES, all(), indexers::service_keys;
-    endpoints: Endpoints = ENDPOINTS, all(), indexers::no_keys;
-    namespaces: Namespace = NAMESPACES, all(), indexers::no_keys;
-    service_accounts: Bare = SERVICE_ACCOUNTS, all(), indexers::no_keys;
+    jobs: Job = JOBS, unfiltered(), indexers::owner_keys;
+    cron_jobs: CronJob = CRON_JOBS, unfiltered(), indexers::no_keys;
+    budgets: PodDisruptionBudget = POD_DISRUPTION_BUDGETS, unfiltered(), indexers::no_keys;
+    quotas: ResourceQuota = RESOURCE_QUOTAS, unfiltered(), indexers::no_keys;
+    autoscalers: HorizontalPodAutoscaler = HORIZONTAL_POD_AUTOSCALERS, unfiltered(), indexers::no_keys;
+    services: Service = SERVICES, unfiltered(), indexers::no_keys;
+    endpoint_slices: EndpointSlice = ENDPOINT_SLICES, unfiltered(), indexers::service_keys;
+    endpoints: Endpoints = ENDPOINTS, unfiltered(), indexers::no_keys;
+    namespaces: Namespace = NAMESPACES, unfiltered(), indexers::no_keys;
+    service_accounts: PartialObjectMetadata = SERVICE_ACCOUNTS, unfiltered(), indexers::no_keys;
     /// ConfigMaps that hold the root CA certificate.
-    config_maps: ConfigMap = CONFIG_MAPS, named(ROOT_CA), indexers::no_keys;
-    service_cidrs: ServiceCidr = SERVICE_CIDRS, all(), indexers::no_keys;
-    ip_addresses: IpAddress = IP_ADDRESSES, all(), indexers::no_keys;
-    nodes: Node = NODES, all(), indexers::no_keys;
-    leases: Lease = LEASES, within("kube-node-lease"), indexers::no_keys;
+    config_maps: ConfigMap = CONFIG_MAPS, with_name(ROOT_CA), indexers::no_keys;
+    service_cidrs: ServiceCidr = SERVICE_CIDRS, unfiltered(), indexers::no_keys;
+    ip_addresses: IpAddress = IP_ADDRESSES, unfiltered(), indexers::no_keys;
+    nodes: Node = NODES, unfiltered(), indexers::no_keys;
+    leases: Lease = LEASES, in_namespace("kube-node-lease"), indexers::no_keys;
     /// PersistentVolumes, by claim and by CSI volume handle.
-    volumes: Volume = PERSISTENT_VOLUMES, all(), indexers::volume_keys;
-    claims: Claim = PERSISTENT_VOLUME_CLAIMS, all(), indexers::no_keys;
+    volumes: Volume = PERSISTENT_VOLUMES, unfiltered(), indexers::volume_keys;
+    claims: Claim = PERSISTENT_VOLUME_CLAIMS, unfiltered(), indexers::no_keys;
     /// ResourceClaims, by owner and by the pools of their devices.
-    resource_claims: ResourceClaim = RESOURCE_CLAIMS, all(), indexers::claim_keys;
+    resource_claims: ResourceClaim = RESOURCE_CLAIMS, unfiltered(), indexers::claim_keys;
     /// ResourceSlices, by pool.
-    device_slices: DeviceSlice = RESOURCE_SLICES, all(), indexers::device_slice_keys;
-    storage_classes: StorageClass = STORAGE_CLASSES, all(), indexers::no_keys;
-    attributes_classes: Bare = VOLUME_ATTRIBUTES_CLASSES, all(), indexers::no_keys;
-    storage_drivers: Driver = CSI_DRIVERS, all(), indexers::no_keys;
+    resource_slices: ResourceSlice = RESOURCE_SLICES, unfiltered(), indexers::resource_slice_keys;
+    storage_classes: StorageClass = STORAGE_CLASSES, unfiltered(), indexers::no_keys;
+    attributes_classes: PartialObjectMetadata = VOLUME_ATTRIBUTES_CLASSES, unfiltered(), indexers::no_keys;
+    csi_drivers: Driver = CSI_DRIVERS, unfiltered(), indexers::no_keys;
     /// VolumeAttachments, by node and by volume.
-    attachments: Attachment = VOLUME_ATTACHMENTS, all(), indexers::attachment_keys;
+    attachments: Attachment = VOLUME_ATTACHMENTS, unfiltered(), indexers::attachment_keys;
 }

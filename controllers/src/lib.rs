@@ -4,8 +4,8 @@
 //! The controllers read shared informer caches and, each under its own identity, create, update and
 //! delete objects and record events through the API. Each is a pure function that plans from the
 //! observed state and a loop that applies the plan. To add one, declare the kinds that it reads
-//! with `context!` (`context.rs`) and list its `start` function in `all.rs`. Every request that it
-//! sends needs a rule in its role: see `apiserver/src/auth/controllers/roles.txt`.
+//! with `context!` (`context.rs`) and list its `start` function in `registry.rs`. Every request
+//! that it sends needs a rule in its role: see `apiserver/src/auth/controllers/roles.txt`.
 //!
 //! Invariant: only the holder of the `kube-controller-manager` Lease acts.
 
@@ -13,7 +13,6 @@ pub mod metrics;
 pub mod model;
 pub mod taints;
 
-mod all;
 mod conditional_write;
 mod context;
 mod deletions;
@@ -24,10 +23,11 @@ mod indexers;
 mod informers;
 mod pagination;
 mod pod_control;
-mod progress;
+mod registry;
 mod run;
 mod scale;
 mod shared_informer;
+mod status_coalescer;
 #[cfg(test)]
 mod testing;
 
@@ -73,7 +73,7 @@ use kontiki_client::{Client, leader};
 use kontiki_host::reload::Reloading;
 use tokio_util::sync::CancellationToken;
 
-pub use self::all::names;
+pub use self::registry::names;
 
 /// Configuration of the controller manager.
 #[derive(Clone)]
@@ -88,6 +88,7 @@ pub struct Options {
     /// The CAs that sign CSRs.
     pub signers: certificates::Signers,
     /// Cluster CIDRs from which nodes get their pod CIDRs: one, or one per IP family.
+    #[deprecated(note = "pod_networks=>cluster_cidrs")]
     pub pod_networks: Vec<node_ipam::Network>,
     /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned
     /// up.
@@ -110,7 +111,7 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, ()
     Box::pin(async move {
         let lease = leader::LeaderOptions::new("kube-controller-manager", &options.identity);
         let lead = |client, leading| {
-            context::lead(Options { client, ..options.clone() }, all::controllers(), leading)
+            context::lead(Options { client, ..options.clone() }, registry::controllers(), leading)
         };
         leader::run(options.client.clone(), lease, cancel, lead).await;
     })

@@ -90,21 +90,24 @@ pub fn register(registry: &mut Registry) {
     crate::endpoint_slice::metrics::register(registry);
 }
 
-fn mode(indexed: bool) -> &'static str {
+fn completion_mode_label(indexed: bool) -> &'static str {
     if indexed { "Indexed" } else { "NonIndexed" }
 }
 
 /// Records one Job sync when dropped. The result is `error` unless `succeed` was called.
 pub(crate) struct JobSync {
     labels: SyncLabels,
-    began: Instant,
+    started_at: Instant,
 }
 
 impl JobSync {
-    pub(crate) fn begin(indexed: bool) -> Self {
-        let labels =
-            SyncLabels { action: "reconciling", completion_mode: mode(indexed), result: "error" };
-        Self { labels, began: Instant::now() }
+    pub(crate) fn start(indexed: bool) -> Self {
+        let labels = SyncLabels {
+            action: "reconciling",
+            completion_mode: completion_mode_label(indexed),
+            result: "error",
+        };
+        Self { labels, started_at: Instant::now() }
     }
 
     /// Sets the `action` label from the numbers of pods created and deleted.
@@ -124,7 +127,7 @@ impl JobSync {
 impl Drop for JobSync {
     fn drop(&mut self) {
         SYNCS.get_or_create(&self.labels).inc();
-        SYNC_SECONDS.get_or_create(&self.labels).observe(self.began.elapsed().as_secs_f64());
+        SYNC_SECONDS.get_or_create(&self.labels).observe(self.started_at.elapsed().as_secs_f64());
     }
 }
 
@@ -133,7 +136,7 @@ pub(crate) fn job_finished(indexed: bool, success: bool, reason: &str) {
     let result = if success { "succeeded" } else { "failed" };
     FINISHED
         .get_or_create(&FinishLabels {
-            completion_mode: mode(indexed),
+            completion_mode: completion_mode_label(indexed),
             reason: reason.to_owned(),
             result,
         })
@@ -145,15 +148,18 @@ pub(crate) fn job_pods_finished(indexed: bool, succeeded: i64, failed: i64) {
     for (result, count) in [("succeeded", succeeded), ("failed", failed)] {
         if let Ok(count @ 1..) = u64::try_from(count) {
             PODS_FINISHED
-                .get_or_create(&PodLabels { completion_mode: mode(indexed), result })
+                .get_or_create(&PodLabels {
+                    completion_mode: completion_mode_label(indexed),
+                    result,
+                })
                 .inc_by(count);
         }
     }
 }
 
 /// Records the delay between a Job's scheduled time and its creation.
-pub(crate) fn cron_job_started(late: Duration) {
-    SKEW.observe(late.as_secs_f64());
+pub(crate) fn cron_job_started(skew: Duration) {
+    SKEW.observe(skew.as_secs_f64());
 }
 
 /// Counts a node in `zone` that was tainted for eviction.
@@ -162,7 +168,7 @@ pub(crate) fn node_evicted(zone: String) {
 }
 
 /// Records an HPA reconciliation. `change` is the change in the target's replica count.
-pub(crate) fn autoscaler_reconciled(change: i64, failed: bool, began: Instant) {
+pub(crate) fn autoscaler_reconciled(change: i64, failed: bool, started_at: Instant) {
     let action = match change {
         0 => "none",
         1.. => "scale_up",
@@ -170,5 +176,5 @@ pub(crate) fn autoscaler_reconciled(change: i64, failed: bool, began: Instant) {
     };
     let labels = ScaleLabels { action, error: if failed { "internal" } else { "none" } };
     SCALINGS.get_or_create(&labels).inc();
-    SCALING_SECONDS.get_or_create(&labels).observe(began.elapsed().as_secs_f64());
+    SCALING_SECONDS.get_or_create(&labels).observe(started_at.elapsed().as_secs_f64());
 }

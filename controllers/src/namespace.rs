@@ -19,10 +19,10 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     conditional_write::write_status_returning,
     context::context,
-    discovery::{self, Served},
-    model::{Bare, Condition, ConditionStatus, Meta, conditions, objects},
+    discovery::{self, ApiResource},
+    model::{Condition, ConditionStatus, Meta, PartialObjectMetadata, conditions, objects},
     pagination,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads namespaces);
@@ -51,7 +51,7 @@ objects!(Namespace);
 
 /// The result of one attempt to empty a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct DeletionProgress {
     /// The discovery error, if any.
     pub discovery: Option<String>,
     /// Errors from deleting content.
@@ -64,17 +64,17 @@ pub struct Progress {
 
 /// Counts of the remaining objects of one kind.
 #[derive(Debug, Default)]
-struct Left {
+struct RemainingObjects {
     objects: usize,
     /// Number of remaining objects, by finalizer.
     finalizers: BTreeMap<String, usize>,
 }
 
-impl Progress {
-    fn note(&mut self, kind: ResourceKey, left: Result<Left, Error>) {
-        match left {
-            Ok(Left { objects: 0, .. }) => {}
-            Ok(Left { objects, finalizers }) => {
+impl DeletionProgress {
+    fn record(&mut self, kind: ResourceKey, remaining: Result<RemainingObjects, Error>) {
+        match remaining {
+            Ok(RemainingObjects { objects: 0, .. }) => {}
+            Ok(RemainingObjects { objects, finalizers }) => {
                 self.remaining.insert(format!("{}.{}", kind.plural, kind.group), objects);
                 finalizers
                     .into_iter()
@@ -108,46 +108,50 @@ const CONDITIONS: [(&str, &str, &str); 5] = [
 ];
 
 /// Computes the namespace's conditions from the deletion progress.
-pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<Condition> {
-    let joined = |counts: &BTreeMap<String, usize>, between: &str| {
+pub fn deletion_conditions(
+    before: &[Condition],
+    progress: &DeletionProgress,
+    now: Timestamp,
+) -> Vec<Condition> {
+    let joined = |counts: &BTreeMap<String, usize>, verb: &str| {
         counts
             .iter()
-            .map(|(name, count)| format!("{name} {between} {count} resource instances"))
+            .map(|(name, count)| format!("{name} {verb} {count} resource instances"))
             .collect::<Vec<_>>()
             .join(", ")
     };
     let mut failures = progress.failures.clone();
     failures.sort();
-    let bad = |kind: &str| match kind {
-        DISCOVERY_FAILURE => progress.discovery.clone().map(|words| ("DiscoveryFailed", words)),
+    let failure_for = |type_: &str| match type_ {
+        DISCOVERY_FAILURE => progress.discovery.clone().map(|message| ("DiscoveryFailed", message)),
         CONTENT_FAILURE if !failures.is_empty() => {
-            let words = format!(
+            let message = format!(
                 "Failed to delete all resource types, {} remaining: {}",
                 failures.len(),
                 failures.join(", ")
             );
-            Some(("ContentDeletionFailed", words))
+            Some(("ContentDeletionFailed", message))
         }
         CONTENT_REMAINING if !progress.remaining.is_empty() => Some((
             "SomeResourcesRemain",
             format!("Some resources are remaining: {}", joined(&progress.remaining, "has")),
         )),
         FINALIZERS_REMAINING if !progress.finalizers.is_empty() => {
-            let words = format!(
+            let message = format!(
                 "Some content in the namespace has finalizers remaining: {}",
                 joined(&progress.finalizers, "in")
             );
-            Some(("SomeFinalizersRemain", words))
+            Some(("SomeFinalizersRemain", message))
         }
         _ => None,
     };
     let mut after = before.to_vec();
-    for (kind, reason, message) in CONDITIONS {
-        match bad(kind) {
-            Some((reason, words)) => {
-                Condition::set(&mut after, kind, ConditionStatus::True, reason, words, now)
+    for (type_, reason, message) in CONDITIONS {
+        match failure_for(type_) {
+            Some((reason, message)) => {
+                Condition::set(&mut after, type_, ConditionStatus::True, reason, message, now)
             }
-            None => Condition::set(&mut after, kind, ConditionStatus::False, reason, message, now),
+            None => Condition::set(&mut after, type_, ConditionStatus::False, reason, message, now),
         }
     }
     after
@@ -156,48 +160,50 @@ pub fn report(before: &[Condition], progress: &Progress, now: Timestamp) -> Vec<
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("namespace");
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.namespaces.on_change(move |change| {
-        let deleted = change.new.iter().filter(|namespace| namespace.metadata.is_deleted());
-        deleted.for_each(|namespace| add.add(namespace.metadata.key()));
+        let deleted = change.new.iter().filter(|namespace| namespace.metadata.is_terminating());
+        deleted.for_each(|namespace| handler_queue.add(namespace.metadata.key()));
     });
     run::controller(context, &queue, "namespace", cancel, reconcile)
 }
 
 impl Namespace {
-    fn waits_for_us(&self) -> bool {
-        self.metadata.is_deleted() && self.spec.finalizers.iter().any(|one| one == FINALIZER)
+    fn needs_finalizing(&self) -> bool {
+        self.metadata.is_terminating()
+            && self.spec.finalizers.iter().any(|finalizer| finalizer == FINALIZER)
     }
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let client = context.client();
     let name = &key.name;
-    if !context.namespaces.get("", name).is_some_and(|namespace| namespace.waits_for_us()) {
+    if !context.namespaces.get("", name).is_some_and(|namespace| namespace.needs_finalizing()) {
         return Ok(None);
     }
     // Bypass the cache: content is deleted by namespace name, and the namespace may have been
     // recreated.
     let object: Value = match client.get(NAMESPACES, "", name).await {
         Err(error) if error.is_not_found() => return Ok(None),
-        found => found?,
+        result => result?,
     };
     let undecodable = |error: serde_json::Error| Error::Decode {
         path: NAMESPACES.path("", name),
         message: error.to_string(),
     };
     let namespace = Namespace::deserialize(&object).map_err(undecodable)?;
-    if !namespace.waits_for_us() {
+    if !namespace.needs_finalizing() {
         return Ok(None);
     }
-    let DeletionResult { is_empty, progress } = empty_all(client, name).await;
-    let found = report(&conditions(&namespace.status), &progress, Timestamp::now());
+    let DeletionResult { is_empty, progress } = delete_all_content(client, name).await;
+    let new_conditions =
+        deletion_conditions(&conditions(&namespace.status), &progress, Timestamp::now());
     let written = write_status_returning::<Value>(
         &context,
         NAMESPACES,
         &namespace.metadata,
         &namespace.status,
-        &json!({ "conditions": found }),
+        &json!({ "conditions": new_conditions }),
     )
     .await;
     if !is_empty {
@@ -206,7 +212,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     // Keep the resourceVersion, so that the update cannot restore a finalizer that another client
     // has just removed.
     let mut object = written?.unwrap_or(object);
-    let others: Vec<_> = namespace.spec.finalizers.iter().filter(|one| *one != FINALIZER).collect();
+    let others: Vec<_> =
+        namespace.spec.finalizers.iter().filter(|finalizer| *finalizer != FINALIZER).collect();
     object["spec"]["finalizers"] = json!(others);
     ignore_not_found(
         client.update_subresource::<()>(NAMESPACES, "", name, "finalize", &object).await,
@@ -217,34 +224,38 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 struct DeletionResult {
     /// Whether the namespace is confirmed empty.
     is_empty: bool,
-    progress: Progress,
+    progress: DeletionProgress,
 }
 
 /// Deletes a namespace's pods and, once they are gone, all other content.
-async fn empty_all(client: &Client, namespace: &str) -> DeletionResult {
-    let mut progress = Progress::default();
-    let pods = empty(client, PODS, true, namespace).await;
-    if pods.as_ref().is_ok_and(|left| left.objects > 0) {
+async fn delete_all_content(client: &Client, namespace: &str) -> DeletionResult {
+    let mut progress = DeletionProgress::default();
+    let pods = delete_collection(client, PODS, true, namespace).await;
+    if pods.as_ref().is_ok_and(|remaining| remaining.objects > 0) {
         // While pods remain, nothing else is deleted or reported.
         return DeletionResult { is_empty: false, progress };
     }
-    progress.note(PODS, pods);
+    progress.record(PODS, pods);
     let mut kinds = discovery::built_in();
-    match discovery::added(client).await {
-        Ok(added) => {
-            progress.discovery = added.problem();
-            kinds.extend(added.served);
+    match discovery::discover_dynamic(client).await {
+        Ok(dynamic) => {
+            progress.discovery = dynamic.failure_message();
+            kinds.extend(dynamic.resources);
         }
         Err(error) => progress.discovery = Some(error.to_string()),
     }
-    let deletable = |kind: &&Served| kind.key.namespaced && kind.key != PODS && kind.can("delete");
-    let works = kinds.iter().filter(deletable).map(async |kind| {
-        (kind.key, empty(client, kind.key, kind.can("deletecollection"), namespace).await)
+    let deletable =
+        |kind: &&ApiResource| kind.key.namespaced && kind.key != PODS && kind.supports("delete");
+    let deletions = kinds.iter().filter(deletable).map(async |kind| {
+        (
+            kind.key,
+            delete_collection(client, kind.key, kind.supports("deletecollection"), namespace).await,
+        )
     });
-    for (kind, left) in futures::future::join_all(works).await {
-        progress.note(kind, left);
+    for (kind, remaining) in futures::future::join_all(deletions).await {
+        progress.record(kind, remaining);
     }
-    DeletionResult { is_empty: progress == Progress::default(), progress }
+    DeletionResult { is_empty: progress == DeletionProgress::default(), progress }
 }
 
 /// The requeue delay. It grows with the time since deletion, because long-stuck content is unlikely
@@ -256,62 +267,65 @@ fn requeue_delay(deleted: Option<Timestamp>, now: Timestamp) -> Duration {
 
 /// Deletes all objects of a kind with `deletecollection`, or individually if that is unsupported.
 /// Counts the remaining objects.
-async fn empty(
+async fn delete_collection(
     client: &Client,
     kind: ResourceKey,
-    at_once: bool,
+    supports_delete_collection: bool,
     namespace: &str,
-) -> Result<Left, Error> {
+) -> Result<RemainingObjects, Error> {
     let body = br#"{"propagationPolicy":"Background"}"#.as_slice();
     let delete_all = async || {
         client
             .request(Method::DELETE, kind.path(namespace, ""), "application/json", body.into())
             .await
     };
-    if !at_once || if_served(delete_all().await)?.is_none() {
+    if !supports_delete_collection || ignore_unsupported(delete_all().await)?.is_none() {
         let options = DeleteOptions {
             propagation_policy: Some(PropagationPolicy::Background),
             ..DeleteOptions::default()
         };
         let mut names = Vec::new();
-        each_object(client, kind, namespace, |object| names.push(object.name)).await?;
+        for_each_object(client, kind, namespace, |object| names.push(object.name)).await?;
         for name in names {
-            if_served(client.delete(kind, namespace, &name, &options).await)?;
+            ignore_unsupported(client.delete(kind, namespace, &name, &options).await)?;
         }
     }
-    let mut left = Left::default();
+    let mut remaining = RemainingObjects::default();
     let count = |object: Meta| {
-        left.objects += 1;
+        remaining.objects += 1;
         object
             .finalizers
             .into_iter()
-            .for_each(|finalizer| *left.finalizers.entry(finalizer).or_default() += 1);
+            .for_each(|finalizer| *remaining.finalizers.entry(finalizer).or_default() += 1);
     };
-    each_object(client, kind, namespace, count).await?;
-    Ok(left)
+    for_each_object(client, kind, namespace, count).await?;
+    Ok(remaining)
 }
 
 /// Visits each object of a paginated list. A kind that is not served or does not support `list`
 /// counts as empty.
-async fn each_object(
+async fn for_each_object(
     client: &Client,
     kind: ResourceKey,
     namespace: &str,
-    mut look: impl FnMut(Meta),
+    mut visit: impl FnMut(Meta),
 ) -> Result<(), Error> {
-    if_served(
-        pagination::each(client, kind, namespace, "", |object: Bare| look(object.metadata)).await,
+    ignore_unsupported(
+        pagination::for_each(client, kind, namespace, "", |object: PartialObjectMetadata| {
+            visit(object.metadata)
+        })
+        .await,
     )
     .map(drop)
 }
 
 /// Maps a 404 or 405 response to `None`.
-fn if_served<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
-    match answer {
+fn ignore_unsupported<T>(response: Result<T, Error>) -> Result<Option<T>, Error> {
+    match response {
         Err(error) if error.status().is_some_and(|status| matches!(status.code, 404 | 405)) => {
             Ok(None)
         }
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
@@ -320,7 +334,7 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    fn ending() -> Value {
+    fn terminating_namespace() -> Value {
         json!({
             "apiVersion": "v1",
             "kind": "Namespace",
@@ -337,16 +351,22 @@ mod tests {
     /// versions and resources.
     async fn request_count(
         versions: [(&'static str, &'static str, Value); 2],
-        more: (&'static str, Value),
+        extra: (&'static str, Value),
         path: &str,
     ) -> usize {
         let names = json!([{"version": versions[0].0}, {"version": versions[1].0}]);
         let group = json!({"name": "example.com", "preferredVersion": names[0], "versions": names});
         let resources =
             versions.map(|(_, path, resources)| (path, json!({"resources": resources})));
-        let documents = [("/apis", json!({"groups": [group]})), more].into_iter().chain(resources);
-        testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path)
-            .await
+        let responses = [("/apis", json!({"groups": [group]})), extra].into_iter().chain(resources);
+        testing::count_requests(
+            &[start],
+            [terminating_namespace()],
+            responses,
+            Duration::from_secs(1),
+            path,
+        )
+        .await
     }
 
     fn resource(name: &str, verbs: &[&str]) -> Value {
@@ -356,7 +376,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn resource_served_only_in_an_older_version_is_deleted() {
         let verbs = ["delete", "deletecollection", "list"];
-        for (path, is_enabled) in [
+        for (path, is_requested) in [
             ("v1/namespaces/n/new", true),
             ("v1alpha1/namespaces/n/old", true),
             ("v1alpha1/namespaces/n/new", false),
@@ -372,7 +392,7 @@ mod tests {
             let path = format!("/apis/example.com/{path}");
             assert_eq!(
                 request_count(versions, ("", Value::Null), &path).await > 0,
-                is_enabled,
+                is_requested,
                 "{path}"
             );
         }
@@ -404,21 +424,21 @@ mod tests {
             "metadata": {"name": "a", "namespace": "n"},
             "spec": {"containers": [{"name": "c", "image": "i"}]},
         });
-        for (has_pod, plural, is_enabled) in
+        for (has_pod, plural, is_requested) in
             [(true, "pods", true), (true, "configmaps", false), (false, "configmaps", true)]
         {
-            let objects = [ending()].into_iter().chain(has_pod.then(|| pod.clone()));
-            let documents = [("/apis", json!({"groups": []}))];
+            let objects = [terminating_namespace()].into_iter().chain(has_pod.then(|| pod.clone()));
+            let responses = [("/apis", json!({"groups": []}))];
             let path = format!("/api/v1/namespaces/n/{plural}");
-            let times = testing::requests_within(
+            let requests = testing::count_requests(
                 &[start],
                 objects,
-                documents,
+                responses,
                 Duration::from_secs(1),
                 &path,
             )
             .await;
-            assert_eq!(times > 0, is_enabled, "{plural}, with a pod: {has_pod}");
+            assert_eq!(requests > 0, is_requested, "{plural}, with a pod: {has_pod}");
         }
     }
 
@@ -426,13 +446,13 @@ mod tests {
     async fn recreated_namespace_keeps_its_content() {
         let new =
             json!({"metadata": {"name": "n", "uid": "new"}, "spec": {"finalizers": [FINALIZER]}});
-        let documents = [("/api/v1/namespaces/n", new)];
+        let responses = [("/api/v1/namespaces/n", new)];
         let time = Duration::from_secs(1);
         assert_eq!(
-            testing::requests_within(
+            testing::count_requests(
                 &[start],
-                [ending()],
-                documents,
+                [terminating_namespace()],
+                responses,
                 time,
                 "/api/v1/namespaces/n/pods"
             )
@@ -443,17 +463,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn finalizing_removes_only_the_kubernetes_finalizer() {
-        let is_let_go = |namespace: &Value| {
+        let is_finalized = |namespace: &Value| {
             namespace["spec"]["finalizers"] == json!(["example.com/other"])
                 && namespace["metadata"]["labels"]["of"] == "me"
         };
-        let documents = [("/apis", json!({"groups": []}))];
-        testing::work_until_changed(
+        let responses = [("/apis", json!({"groups": []}))];
+        testing::run_until_object_matches(
             &[start],
-            [ending()],
-            documents,
+            [terminating_namespace()],
+            responses,
             ("v1/namespaces", "/n"),
-            is_let_go,
+            is_finalized,
         )
         .await;
     }
@@ -465,14 +485,14 @@ mod tests {
             "kind": "ConfigMap",
             "metadata": {"name": "a", "namespace": "n"},
         });
-        let refusal = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
-        let documents = [("DELETE /api/v1/namespaces/n/configmaps", refusal)];
+        let rejection = json!({"kind": "Status", "code": 405, "reason": "MethodNotAllowed"});
+        let responses = [("DELETE /api/v1/namespaces/n/configmaps", rejection)];
         let path = "/api/v1/namespaces/n/configmaps/a";
         assert!(
-            testing::requests_within(
+            testing::count_requests(
                 &[start],
-                [ending(), map],
-                documents,
+                [terminating_namespace(), map],
+                responses,
                 Duration::from_secs(1),
                 path
             )
@@ -491,12 +511,18 @@ mod tests {
         });
         let resources =
             json!({"resources": [resource("nets", &["delete", "deletecollection", "list"])]});
-        let documents =
+        let responses =
             [("/apis", json!({"groups": [group]})), ("/apis/networking.k8s.io/v9", resources)];
         let path = "/apis/networking.k8s.io/v9/namespaces/n/nets";
         assert!(
-            testing::requests_within(&[start], [ending()], documents, Duration::from_secs(1), path)
-                .await
+            testing::count_requests(
+                &[start],
+                [terminating_namespace()],
+                responses,
+                Duration::from_secs(1),
+                path
+            )
+            .await
                 > 0
         );
     }
@@ -504,10 +530,10 @@ mod tests {
     #[test]
     fn requeue_delay_grows_with_time_since_deletion() {
         let at = |second| Timestamp::from_second(second).unwrap_or_default();
-        for (age, wanted) in [(0, 500), (4, 500), (20, 2000), (80, 8000), (100_000, 8000)] {
+        for (age, expected) in [(0, 500), (4, 500), (20, 2000), (80, 8000), (100_000, 8000)] {
             assert_eq!(
                 requeue_delay(Some(at(100)), at(100 + age)),
-                Duration::from_millis(wanted),
+                Duration::from_millis(expected),
                 "after {age} s"
             );
         }
@@ -515,20 +541,21 @@ mod tests {
 
     #[test]
     fn conditions_report_deletion_blockers() {
-        let mut progress = Progress::default();
+        let mut progress = DeletionProgress::default();
         let at = Timestamp::UNIX_EPOCH;
-        let well = report(&[], &progress, at);
+        let clean = deletion_conditions(&[], &progress, at);
         assert!(
-            well.iter().all(|condition| condition.status == ConditionStatus::False)
-                && well.len() == 5
+            clean.iter().all(|condition| condition.status == ConditionStatus::False)
+                && clean.len() == 5
         );
         progress.remaining.insert("configmaps.".into(), 2);
         progress.finalizers.insert("example.com/hold".into(), 1);
         progress.failures = vec!["b".into(), "a".into()];
-        let held = report(&well, &progress, at);
-        let words: Vec<_> = held[2..].iter().map(|condition| condition.message.as_str()).collect();
+        let blocked = deletion_conditions(&clean, &progress, at);
+        let message: Vec<_> =
+            blocked[2..].iter().map(|condition| condition.message.as_str()).collect();
         assert_eq!(
-            words,
+            message,
             [
                 "Failed to delete all resource types, 2 remaining: a, b",
                 "Some resources are remaining: configmaps. has 2 resource instances",

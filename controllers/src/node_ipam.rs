@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     node_lifecycle::Node,
-    run::{self, Queue, Reconciled},
+    run::{self, Queue, ReconcileResult},
 };
 
 context!(Context reads nodes);
@@ -32,8 +32,9 @@ const SUBNET_BITS_MAX: u8 = 16;
 
 /// The cluster CIDR of one IP family, and its node mask size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Network=>ClusterCidr")]
 pub struct Network {
-    whole: Cidr,
+    cidr: Cidr,
     mask: u8,
 }
 
@@ -43,35 +44,35 @@ impl Network {
     /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses
     /// per node.
     fn parse(cidr: &str, masks: Masks) -> Option<Self> {
-        let whole = Cidr::parse(cidr)?;
+        let cidr = Cidr::parse(cidr)?;
         let (mask, mask_max, bits_max) =
-            if whole.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
-        let is_sound = whole.prefix() > 0 && whole.prefix() <= mask && mask <= mask_max;
-        (is_sound && mask - whole.prefix() <= bits_max).then_some(Self { whole, mask })
+            if cidr.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
+        let is_valid = cidr.prefix() > 0 && cidr.prefix() <= mask && mask <= mask_max;
+        (is_valid && mask - cidr.prefix() <= bits_max).then_some(Self { cidr, mask })
     }
 
     /// The offsets of the first and last address of `range` within the cluster CIDR; `None` if they
     /// do not overlap.
-    fn span(&self, range: Cidr) -> Option<(u128, u128)> {
-        let range = if range.strictly_contains(self.whole) { self.whole } else { range };
-        let first = self.whole.place(range.network())?;
+    fn offset_range(&self, range: Cidr) -> Option<(u128, u128)> {
+        let range = if range.strictly_contains(self.cidr) { self.cidr } else { range };
+        let first = self.cidr.place(range.network())?;
         Some((first, first + (1_u128 << range.host_bits()) - 1))
     }
 
-    /// The subnets that overlap nothing in `taken`, in order. Existing pod CIDRs may have other
+    /// The subnets that overlap nothing in `used`, in order. Existing pod CIDRs may have other
     /// sizes, if set manually or with another mask.
-    fn free(self, taken: &BTreeSet<String>) -> Subnets {
-        let parts_bits = self.mask - self.whole.prefix();
-        let part_bits = self.whole.host_bits() - parts_bits;
+    fn free_subnets(self, used: &BTreeSet<String>) -> Subnets {
+        let subnet_bits = self.mask - self.cidr.prefix();
+        let host_bits = self.cidr.host_bits() - subnet_bits;
         let mut spans: BTreeSet<(u128, u128)> =
-            taken.iter().filter_map(|range| self.span(Cidr::parse(range)?)).collect();
-        let mut number = 0_u128;
+            used.iter().filter_map(|range| self.offset_range(Cidr::parse(range)?)).collect();
+        let mut index = 0_u128;
         Box::new(std::iter::from_fn(move || {
-            while spans.first().is_some_and(|(first, _)| (*first >> part_bits) <= number) {
-                number = number.max((spans.pop_first()?.1 >> part_bits) + 1);
+            while spans.first().is_some_and(|(first, _)| (*first >> host_bits) <= index) {
+                index = index.max((spans.pop_first()?.1 >> host_bits) + 1);
             }
-            let address = self.whole.address(number << part_bits)?;
-            number += 1;
+            let address = self.cidr.address(index << host_bits)?;
+            index += 1;
             Some(format!("{address}/{}", self.mask))
         }))
     }
@@ -79,6 +80,7 @@ impl Network {
 
 /// Prefix lengths of the nodes' pod CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[deprecated(note = "Masks=>NodeMaskSizes")]
 pub struct Masks {
     pub v4: u8,
     pub v6: u8,
@@ -101,15 +103,16 @@ pub enum ClusterCidrError {
 }
 
 /// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma.
+#[deprecated(note = "networks=>parse_cluster_cidrs")]
 pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, ClusterCidrError> {
-    let one = |cidr: &str| {
+    let parse_one = |cidr: &str| {
         Network::parse(cidr.trim(), masks)
             .ok_or_else(|| ClusterCidrError::InvalidCidr { cidr: cidr.to_owned(), masks })
     };
-    let networks = cidrs.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
+    let networks = cidrs.split(',').map(parse_one).collect::<Result<Vec<_>, _>>()?;
     match networks.as_slice() {
         [_] => Ok(networks),
-        [first, second] if first.whole.is_v6() != second.whole.is_v6() => Ok(networks),
+        [first, second] if first.cidr.is_v6() != second.cidr.is_v6() => Ok(networks),
         _ => Err(ClusterCidrError::NotOnePerFamily(cidrs.to_owned())),
     }
 }
@@ -136,9 +139,9 @@ impl Allocator {
             return Some(ranges.clone());
         }
         let free = self.free.get_or_insert_with(|| {
-            let mut taken = in_use();
-            taken.extend(self.reserved.values().flatten().cloned());
-            networks.iter().map(|network| network.free(&taken)).collect()
+            let mut used = in_use();
+            used.extend(self.reserved.values().flatten().cloned());
+            networks.iter().map(|network| network.free_subnets(&used)).collect()
         });
         let ranges = free.iter_mut().map(Iterator::next).collect::<Option<Vec<String>>>()?;
         self.reserved.insert(node.to_owned(), ranges.clone());
@@ -153,48 +156,49 @@ impl Allocator {
     }
 }
 
-type Reservations = Mutex<Allocator>;
+type SharedAllocator = Mutex<Allocator>;
 
-fn ranges(node: Option<&Node>) -> &[String] {
+fn pod_cidrs(node: Option<&Node>) -> &[String] {
     node.map(|node| node.spec.pod_cidrs.as_slice()).unwrap_or_default()
 }
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_ipam");
-    let given = Arc::<Reservations>::default();
-    let allocator = Arc::clone(&given);
+    let reservations = Arc::<SharedAllocator>::default();
+    let allocator = Arc::clone(&reservations);
     context.nodes.on_change(move |change| {
-        if ranges(change.old.as_deref()) != ranges(change.new.as_deref()) {
-            allocator.lock().observe(&change.key.name, ranges(change.new.as_deref()));
+        if pod_cidrs(change.old.as_deref()) != pod_cidrs(change.new.as_deref()) {
+            allocator.lock().observe(&change.key.name, pod_cidrs(change.new.as_deref()));
         }
     });
     run::enqueue_changed(&context.nodes, &queue);
-    Box::pin(run(Arc::clone(context), given, queue, cancel))
+    Box::pin(run(Arc::clone(context), reservations, queue, cancel))
 }
 
 async fn run(
     context: Arc<Context>,
-    given: Arc<Reservations>,
+    reservations: Arc<SharedAllocator>,
     queue: Queue,
     cancel: CancellationToken,
 ) {
     let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
-    let reconcile =
-        move |key| reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&given), key);
+    let reconcile = move |key| {
+        reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&reservations), key)
+    };
     run::run(queue, "node_ipam", cancel, reconcile).await;
 }
 
 async fn reconcile(
     context: Arc<Context>,
     networks: Arc<[Network]>,
-    given: Arc<Reservations>,
+    reservations: Arc<SharedAllocator>,
     key: ObjectKey,
-) -> Reconciled {
+) -> ReconcileResult {
     let name: &str = &key.name;
     let Some(node) = context.nodes.get("", name).filter(|node| node.spec.pod_cidrs.is_empty())
     else {
-        let mut allocator = given.lock();
+        let mut allocator = reservations.lock();
         if allocator.reserved.remove(name).is_some() {
             allocator.free = None;
         }
@@ -202,7 +206,7 @@ async fn reconcile(
     };
     let in_use =
         || context.nodes.list().iter().flat_map(|node| node.spec.pod_cidrs.clone()).collect();
-    let reserved = given.lock().reserve(&networks, name, in_use);
+    let reserved = reservations.lock().reserve(&networks, name, in_use);
     let Some(free) = reserved else {
         let object = ObjectReference {
             api_version: "v1".into(),
@@ -238,18 +242,19 @@ mod tests {
     #[test]
     fn pod_cidrs_are_allocated_in_order_without_duplicates() {
         let networks = networks("10.244.0.0/22,fd00:10:244::/62", MASKS).unwrap();
-        let taken = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
-        let given: Vec<_> = networks.iter().flat_map(|network| network.free(&taken)).collect();
+        let used = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
+        let reservations: Vec<_> =
+            networks.iter().flat_map(|network| network.free_subnets(&used)).collect();
         let first = ["10.244.0.0/24", "10.244.2.0/24", "10.244.3.0/24"];
         let second = ["fd00:10:244:1::/64", "fd00:10:244:2::/64", "fd00:10:244:3::/64"];
-        assert_eq!(given, [first, second].concat());
+        assert_eq!(reservations, [first, second].concat());
     }
 
     #[test]
     fn pod_cidr_does_not_overlap_ranges_of_other_sizes() {
         let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
-        let free = |taken: &[&str]| {
-            network.free(&taken.iter().map(|range| (*range).to_owned()).collect()).next()
+        let free = |used: &[&str]| {
+            network.free_subnets(&used.iter().map(|range| (*range).to_owned()).collect()).next()
         };
         assert_eq!(free(&["10.244.0.0/23"]).as_deref(), Some("10.244.2.0/24"));
         assert_eq!(free(&["10.244.0.128/25", "10.244.2.0/24"]).as_deref(), Some("10.244.1.0/24"));
@@ -261,7 +266,7 @@ mod tests {
     fn nodes_are_scanned_only_after_a_release_or_a_foreign_allocation() {
         let networks = networks("10.244.0.0/22", MASKS).unwrap();
         let mut allocator = Allocator::default();
-        let range = |number: u8| format!("10.244.{number}.0/24");
+        let range = |index: u8| format!("10.244.{index}.0/24");
         assert_eq!(allocator.reserve(&networks, "a", BTreeSet::new), Some(vec![range(0)]));
         allocator.observe("a", &[range(0)]);
         assert_eq!(allocator.reserve(&networks, "b", || panic!("scanned")), Some(vec![range(1)]));
@@ -277,39 +282,48 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pod_cidr_stays_reserved_after_a_timed_out_write() {
-        fn in_turn(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+        fn reconcile_in_order(
+            context: &Arc<Context>,
+            _: CancellationToken,
+        ) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
                 let networks: Arc<[Network]> = networks("10.244.0.0/22", MASKS).unwrap().into();
-                let given: Arc<Reservations> = Arc::default();
-                for (node, is_answered) in [("a", false), ("a", false), ("b", true)] {
+                let reservations: Arc<SharedAllocator> = Arc::default();
+                for (node, succeeds) in [("a", false), ("a", false), ("b", true)] {
                     let key = ObjectKey::new("", node);
-                    let done = reconcile(
+                    let result = reconcile(
                         Arc::clone(&context),
                         Arc::clone(&networks),
-                        Arc::clone(&given),
+                        Arc::clone(&reservations),
                         key,
                     )
                     .await;
-                    assert_eq!(done.is_ok(), is_answered);
+                    assert_eq!(result.is_ok(), succeeds);
                 }
             })
         }
         let nodes = ["a", "b"]
             .map(|name| json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}));
-        let late = [(
+        let timeout = [(
             "/api/v1/nodes/a",
             json!({"kind": "Status", "code": 504, "message": "no answer in time"}),
         )];
-        let has_the_next = |node: &Value| node["spec"]["podCIDR"] == "10.244.1.0/24";
-        testing::work_until_changed(&[in_turn], nodes, late, ("v1/nodes", "/b"), has_the_next)
-            .await;
+        let has_next_cidr = |node: &Value| node["spec"]["podCIDR"] == "10.244.1.0/24";
+        testing::run_until_object_matches(
+            &[reconcile_in_order],
+            nodes,
+            timeout,
+            ("v1/nodes", "/b"),
+            has_next_cidr,
+        )
+        .await;
     }
 
     #[test]
     fn invalid_cluster_cidrs_are_rejected() {
-        let refused = ["10.0.0.0/25", "fd00::/47", "", "10.0.0.0/16,", "10.0.0.0/16,10.1.0.0/16"];
-        for cidrs in refused {
+        let invalid = ["10.0.0.0/25", "fd00::/47", "", "10.0.0.0/16,", "10.0.0.0/16,10.1.0.0/16"];
+        for cidrs in invalid {
             assert!(
                 networks(cidrs, MASKS).unwrap_err().to_string().contains("--cluster-cidr"),
                 "{cidrs}"

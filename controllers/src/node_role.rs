@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     node_lifecycle::Node,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads nodes);
@@ -23,22 +23,22 @@ context!(Context reads nodes);
 /// Key of both the taint and the label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 /// Stable labels and their deprecated aliases, which old manifests still use.
-const RENAMED: [(&str, &str); 2] = [
+const BETA_LABELS: [(&str, &str); 2] = [
     ("kubernetes.io/os", "beta.kubernetes.io/os"),
     ("kubernetes.io/arch", "beta.kubernetes.io/arch"),
 ];
 
 /// The labels that must be added to or updated on a node.
-pub fn missing(node: &Node) -> Map<String, Value> {
+pub fn missing_labels(node: &Node) -> Map<String, Value> {
     let labels = &node.metadata.labels;
-    let is_server = node.spec.taints.iter().any(|taint| taint.key == CONTROL_PLANE);
-    let role = (is_server && !labels.contains_key(CONTROL_PLANE))
+    let is_control_plane = node.spec.taints.iter().any(|taint| taint.key == CONTROL_PLANE);
+    let role = (is_control_plane && !labels.contains_key(CONTROL_PLANE))
         .then(|| (CONTROL_PLANE.to_owned(), json!("")));
-    let renamed = RENAMED.iter().filter_map(|(name, old)| {
-        let value = labels.get(*name).filter(|value| labels.get(*old) != Some(value))?;
-        Some(((*old).to_owned(), json!(value)))
+    let beta_labels = BETA_LABELS.iter().filter_map(|(name, beta)| {
+        let value = labels.get(*name).filter(|value| labels.get(*beta) != Some(value))?;
+        Some(((*beta).to_owned(), json!(value)))
     });
-    role.into_iter().chain(renamed).collect()
+    role.into_iter().chain(beta_labels).collect()
 }
 
 /// Starts the controller.
@@ -48,8 +48,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::controller(context, &queue, "node_role", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let labels = context.nodes.get("", &key.name).map(|node| missing(&node)).unwrap_or_default();
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
+    let labels =
+        context.nodes.get("", &key.name).map(|node| missing_labels(&node)).unwrap_or_default();
     if labels.is_empty() {
         return Ok(None);
     }
@@ -63,32 +64,32 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn missing_of(taints: Value, labels: Value) -> Value {
+    fn missing_for(taints: Value, labels: Value) -> Value {
         let node = json!({"metadata": {"labels": labels}, "spec": {"taints": taints}});
-        Value::Object(missing(&serde_json::from_value(node).unwrap()))
+        Value::Object(missing_labels(&serde_json::from_value(node).unwrap()))
     }
 
     #[test]
     fn control_plane_taint_adds_role_label_once() {
         let taint = json!([{"key": CONTROL_PLANE, "effect": "NoSchedule"}]);
-        assert_eq!(missing_of(taint.clone(), json!({})), json!({CONTROL_PLANE: ""}));
-        assert_eq!(missing_of(taint, json!({CONTROL_PLANE: ""})), json!({}));
-        assert_eq!(missing_of(json!([]), json!({})), json!({}));
+        assert_eq!(missing_for(taint.clone(), json!({})), json!({CONTROL_PLANE: ""}));
+        assert_eq!(missing_for(taint, json!({CONTROL_PLANE: ""})), json!({}));
+        assert_eq!(missing_for(json!([]), json!({})), json!({}));
     }
 
     #[test]
     fn os_label_is_copied_to_its_beta_name() {
-        let old = json!({"beta.kubernetes.io/os": "linux"});
-        assert_eq!(missing_of(json!([]), json!({"kubernetes.io/os": "linux"})), old);
+        let beta = json!({"beta.kubernetes.io/os": "linux"});
+        assert_eq!(missing_for(json!([]), json!({"kubernetes.io/os": "linux"})), beta);
         assert_eq!(
-            missing_of(
+            missing_for(
                 json!([]),
                 json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "other"})
             ),
-            old
+            beta
         );
         assert_eq!(
-            missing_of(
+            missing_for(
                 json!([]),
                 json!({"kubernetes.io/os": "linux", "beta.kubernetes.io/os": "linux"})
             ),

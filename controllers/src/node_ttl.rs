@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     context::context,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads nodes);
@@ -32,15 +32,18 @@ static BOUNDARIES: [TtlBoundary; 5] = [
     TtlBoundary { node_counts: 1800..=usize::MAX, seconds: 300 },
 ];
 
-/// The TTL in seconds for a cluster of `nodes` nodes. `now` is the current TTL.
-pub fn seconds(now: Option<u32>, nodes: usize) -> u32 {
+/// The TTL in seconds for a cluster of `node_count` nodes. `current` is the current TTL.
+pub fn ttl_seconds(current: Option<u32>, node_count: usize) -> u32 {
     let applicable = || {
         BOUNDARIES
             .iter()
-            .filter(|boundary| boundary.node_counts.contains(&nodes))
+            .filter(|boundary| boundary.node_counts.contains(&node_count))
             .map(|boundary| boundary.seconds)
     };
-    applicable().find(|seconds| now == Some(*seconds)).or_else(|| applicable().next()).unwrap_or(0)
+    applicable()
+        .find(|seconds| current == Some(*seconds))
+        .or_else(|| applicable().next())
+        .unwrap_or(0)
 }
 
 /// Starts the controller.
@@ -50,14 +53,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::controller(context, &queue, "node_ttl", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(node) = context.nodes.get("", &key.name) else { return Ok(None) };
-    let now = node.metadata.annotation(TTL);
-    let wanted = seconds(now.parse().ok(), context.nodes.count()).to_string();
-    if now == wanted {
+    let current = node.metadata.annotation(TTL);
+    let desired = ttl_seconds(current.parse().ok(), context.nodes.count()).to_string();
+    if current == desired {
         return Ok(None);
     }
-    let patch = Patch::Merge(json!({ "metadata": { "annotations": { TTL: wanted } } }));
+    let patch = Patch::Merge(json!({ "metadata": { "annotations": { TTL: desired } } }));
     ignore_not_found(context.client().patch::<()>(NODES, "", &key.name, None, patch).await)
         .map(|()| None)
 }
@@ -76,8 +79,8 @@ mod tests {
             (None, 101, 15),
             (None, 5000, 300),
         ];
-        for (now, nodes, wanted) in cases {
-            assert_eq!(seconds(now, nodes), wanted, "{now:?} {nodes}");
+        for (current, node_count, expected) in cases {
+            assert_eq!(ttl_seconds(current, node_count), expected, "{current:?} {node_count}");
         }
     }
 }

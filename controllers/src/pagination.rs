@@ -5,25 +5,25 @@ use kontiki_client::{Client, Error, ListParams};
 use serde::de::DeserializeOwned;
 
 /// Objects per list request.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
-/// Calls `look` for each object, page by page. An empty `namespace` or `field_selector` matches
+/// Calls `visit` for each object, page by page. An empty `namespace` or `field_selector` matches
 /// everything.
-pub async fn each<T: DeserializeOwned>(
+pub async fn for_each<T: DeserializeOwned>(
     client: &Client,
     key: ResourceKey,
     namespace: &str,
     field_selector: &str,
-    mut look: impl FnMut(T),
+    mut visit: impl FnMut(T),
 ) -> Result<(), Error> {
     let mut params = ListParams {
-        limit: PAGE,
+        limit: PAGE_SIZE,
         field_selector: field_selector.to_owned(),
         ..ListParams::default()
     };
     loop {
         let page = client.list::<T>(key, namespace, &params).await?;
-        page.items.into_iter().for_each(&mut look);
+        page.items.into_iter().for_each(&mut visit);
         params.continue_token = page.metadata.continue_token;
         if params.continue_token.is_empty() {
             return Ok(());

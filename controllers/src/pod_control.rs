@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::{
     context::BaseContext,
-    model::{Bare, Labels, Meta, Object, Pod, PodPhase},
+    model::{Labels, Meta, Object, PartialObjectMetadata, Pod, PodPhase},
     run::{ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
@@ -62,8 +62,12 @@ impl Owner<'_> {
     /// Whether the owner still exists with the same UID and is not terminating. Bypasses the cache,
     /// which may be stale.
     pub async fn is_live(&self, context: &BaseContext) -> Result<bool, Error> {
-        match context.client().get::<Bare>(self.key, &self.meta.namespace, &self.meta.name).await {
-            Ok(fresh) => Ok(fresh.metadata.uid == self.meta.uid && !fresh.metadata.is_deleted()),
+        match context
+            .client()
+            .get::<PartialObjectMetadata>(self.key, &self.meta.namespace, &self.meta.name)
+            .await
+        {
+            Ok(live) => Ok(live.metadata.uid == self.meta.uid && !live.metadata.is_terminating()),
             Err(error) if error.is_not_found() => Ok(false),
             Err(error) => Err(error),
         }
@@ -98,7 +102,7 @@ pub fn reference(meta: &Meta, key: ResourceKey) -> ObjectReference {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim<T> {
     /// Already owned, and matching the selector.
-    pub own: Vec<Arc<T>>,
+    pub owned: Vec<Arc<T>>,
     /// Orphans that match the selector.
     pub adopt: Vec<Arc<T>>,
     /// Owned, but not matching the selector.
@@ -107,15 +111,19 @@ pub struct Claim<T> {
 
 /// Classifies a controller's own objects and the orphans in its namespace. A terminating owner
 /// adopts and releases nothing.
-pub fn claim<T: Object>(owner: &Meta, near: Vec<Arc<T>>, selects: impl Fn(&T) -> bool) -> Claim<T> {
-    let mut claim = Claim { own: Vec::new(), adopt: Vec::new(), release: Vec::new() };
-    for object in near {
+pub fn claim<T: Object>(
+    owner: &Meta,
+    candidates: Vec<Arc<T>>,
+    selects: impl Fn(&T) -> bool,
+) -> Claim<T> {
+    let mut claim = Claim { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
+    for object in candidates {
         let meta = object.metadata();
         match meta.controller() {
             Some(controller) if controller.uid != owner.uid => {}
-            Some(_) if selects(&object) => claim.own.push(object),
-            Some(_) if !owner.is_deleted() => claim.release.push(object),
-            None if !owner.is_deleted() && !meta.is_deleted() && selects(&object) => {
+            Some(_) if selects(&object) => claim.owned.push(object),
+            Some(_) if !owner.is_terminating() => claim.release.push(object),
+            None if !owner.is_terminating() && !meta.is_terminating() && selects(&object) => {
                 claim.adopt.push(object)
             }
             _ => {}
@@ -134,7 +142,7 @@ pub async fn adopt_and_release<T: Object>(
     finalizers: &[&str],
 ) -> Result<Vec<Arc<T>>, Error> {
     let client = context.client();
-    let mut own = claim.own;
+    let mut owned = claim.owned;
     for object in &claim.release {
         let meta = object.metadata();
         let mut metadata = json!({
@@ -148,7 +156,7 @@ pub async fn adopt_and_release<T: Object>(
         ignore_not_found(client.patch::<()>(key, &meta.namespace, &meta.name, None, patch).await)?;
     }
     if claim.adopt.is_empty() {
-        return Ok(own);
+        return Ok(owned);
     }
     // A deleted owner must not adopt.
     if !owner.is_live(context).await? {
@@ -169,7 +177,7 @@ pub async fn adopt_and_release<T: Object>(
         }
         let patch = Patch::Strategic(json!({ "metadata": metadata }));
         match client.patch::<()>(key, &meta.namespace, &meta.name, None, patch).await {
-            Ok(_) => own.push(object),
+            Ok(_) => owned.push(object),
             // The orphan was deleted, or recreated with the same name.
             Err(error)
                 if error.is_not_found()
@@ -177,7 +185,7 @@ pub async fn adopt_and_release<T: Object>(
             Err(error) => return Err(error),
         }
     }
-    Ok(own)
+    Ok(owned)
 }
 
 /// Builds a pod from a template, copying the template's labels, annotations and finalizers.
@@ -202,7 +210,7 @@ pub fn from_template(template: &Value, owner: Owner<'_>) -> Value {
 
 /// The only part of a create response that is decoded.
 #[derive(Deserialize)]
-struct Created {
+struct CreateResponse {
     metadata: GeneratedName,
 }
 
@@ -221,10 +229,10 @@ pub async fn create(
 ) -> Result<(), Error> {
     let namespace = &owner.meta.namespace;
     let pending = context.expectations.expect_create(owner.meta);
-    match context.client().create::<Created>(PODS, namespace, pod).await {
-        Ok(made) => {
+    match context.client().create::<CreateResponse>(PODS, namespace, pod).await {
+        Ok(created) => {
             pending.confirm();
-            let name = made.metadata.name;
+            let name = created.metadata.name;
             owner.record_event(
                 context,
                 EventType::Normal,
@@ -256,21 +264,21 @@ pub async fn create_all(
     owner: Owner<'_>,
     pods: &[Value],
 ) -> (usize, Result<(), Error>) {
-    let mut made = 0;
+    let mut created_count = 0;
     let mut batch = 1;
-    while made < pods.len() {
-        let part = &pods[made..pods.len().min(made + batch)];
+    while created_count < pods.len() {
+        let chunk = &pods[created_count..pods.len().min(created_count + batch)];
         let results =
-            futures::future::join_all(part.iter().map(|pod| create(context, cache, owner, pod)))
+            futures::future::join_all(chunk.iter().map(|pod| create(context, cache, owner, pod)))
                 .await;
         let succeeded = results.iter().filter(|result| result.is_ok()).count();
-        made += succeeded;
+        created_count += succeeded;
         if let Some(error) = results.into_iter().find_map(Result::err) {
-            return (made, Err(error));
+            return (created_count, Err(error));
         }
         batch *= 2;
     }
-    (made, Ok(()))
+    (created_count, Ok(()))
 }
 
 /// Deletes a pod and waits briefly for the cache to reflect the deletion.
@@ -301,8 +309,12 @@ pub async fn delete(
             return Err(error);
         }
     }
-    let goes = |now: &Pod| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-    wait_for_cache(|| cache.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+    let is_deleted =
+        |cached: &Pod| cached.metadata.is_terminating() || cached.metadata.uid != meta.uid;
+    wait_for_cache(|| {
+        cache.get(&meta.namespace, &meta.name).is_none_or(|cached| is_deleted(&cached))
+    })
+    .await;
     Ok(())
 }
 
@@ -320,7 +332,7 @@ pub async fn delete_all(
 /// Sorts pods into deletion order: unassigned before assigned, pending before unknown before
 /// running, unready before ready, lower deletion cost first, then more replicas on the same node,
 /// more recently ready, more restarts, and newer.
-pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
+pub fn sort_for_deletion(pods: &mut [Arc<Pod>], replicas_on_node: impl Fn(&Pod) -> usize) {
     use std::cmp::Reverse;
     pods.sort_by_cached_key(|pod| {
         let phase = match pod.status.phase {
@@ -338,7 +350,7 @@ pub fn sort_for_deletion(pods: &mut [Arc<Pod>], crowd: impl Fn(&Pod) -> usize) {
         (
             (!pod.spec.node_name.is_empty(), phase, ready.is_some(), cost),
             (
-                Reverse(crowd(pod)),
+                Reverse(replicas_on_node(pod)),
                 Reverse(ready.unwrap_or_default()),
                 Reverse(pod.restarts()),
                 Reverse(created),
@@ -366,7 +378,7 @@ mod tests {
             let meta = json!({ "name": name, "ownerReferences": owners, "labels": { "app": app } });
             Arc::new(serde_json::from_value(json!({ "metadata": meta })).unwrap())
         };
-        let near = || {
+        let candidates = || {
             vec![
                 pod("own", Some("me"), "web"),
                 pod("orphan", None, "web"),
@@ -379,14 +391,14 @@ mod tests {
             pods.iter().map(|pod| pod.metadata.name.clone()).collect::<Vec<_>>().join(" ")
         };
         let mut owner = Meta { uid: "me".into(), ..Meta::default() };
-        let found = claim(&owner, near(), |pod| pod.metadata.label("app") == "web");
+        let actual = claim(&owner, candidates(), |pod| pod.metadata.label("app") == "web");
         assert_eq!(
-            (names(&found.own), names(&found.adopt), names(&found.release)),
+            (names(&actual.owned), names(&actual.adopt), names(&actual.release)),
             ("own".into(), "orphan".into(), "relabelled".into())
         );
         owner.deletion_timestamp = Some(jiff::Timestamp::UNIX_EPOCH);
-        let found = claim(&owner, near(), |pod| pod.metadata.label("app") == "web");
-        assert_eq!((found.own.len(), found.adopt.len(), found.release.len()), (1, 0, 0));
+        let actual = claim(&owner, candidates(), |pod| pod.metadata.label("app") == "web");
+        assert_eq!((actual.owned.len(), actual.adopt.len(), actual.release.len()), (1, 0, 0));
     }
 
     #[test]
@@ -401,12 +413,12 @@ mod tests {
             "status": "True",
             "lastTransitionTime": "2026-01-01T00:00:00Z",
         }]);
-        let dear = json!({"controller.kubernetes.io/pod-deletion-cost": "9"});
+        let costly = json!({"controller.kubernetes.io/pod-deletion-cost": "9"});
         let mut pods = [
             pod(
                 "dear",
                 json!({
-                    "metadata": {"annotations": dear},
+                    "metadata": {"annotations": costly},
                     "spec": {"nodeName": "x"},
                     "status": {"phase": "Running", "conditions": ready},
                 }),

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     disruption_target,
-    model::{Bare, Pod},
+    model::{PartialObjectMetadata, Pod},
     node_lifecycle::Node,
     run::ignore_not_found,
 };
@@ -23,11 +23,11 @@ use crate::{
 context!(Context reads nodes, pods);
 
 /// Interval between collections.
-const PERIOD: Duration = Duration::from_secs(20);
+const GC_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum number of terminated pods to keep.
-const ENDED_MAX: usize = 12_500;
+const TERMINATED_PODS_MAX: usize = 12_500;
 /// How long a node must be missing before its pods are deleted.
-const QUARANTINE: Duration = Duration::from_secs(40);
+const QUARANTINE_PERIOD: Duration = Duration::from_secs(40);
 /// `status.reason` of a pod that its kubelet has evicted.
 const EVICTED: &str = "Evicted";
 
@@ -35,47 +35,47 @@ const EVICTED: &str = "Evicted";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// Its node was deleted.
-    NodeGone,
+    NodeDeleted,
     /// Terminating on an out-of-service node.
     OutOfService,
     /// Terminating and never scheduled.
-    NeverPlaced,
-    /// Terminated, and in excess of `ENDED_MAX`.
-    Ended,
+    UnscheduledTerminating,
+    /// Terminated, and in excess of `TERMINATED_PODS_MAX`.
+    Terminated,
 }
 
-/// Selects the pods to delete. `is_gone` returns whether a node has been missing for the quarantine
-/// period.
+/// Selects the pods to delete. `is_node_missing` returns whether a node has been missing for the
+/// quarantine period.
 pub fn plan(
     pods: &[Arc<Pod>],
     node: impl Fn(&str) -> Option<Arc<Node>>,
-    is_gone: impl Fn(&str) -> bool,
+    is_node_missing: impl Fn(&str) -> bool,
 ) -> Vec<(Arc<Pod>, Reason)> {
     let mut plan = Vec::new();
-    let mut ended = Vec::new();
+    let mut terminated = Vec::new();
     for pod in pods {
-        let on = &pod.spec.node_name;
-        let out_of_service = || node(on).is_some_and(|node| node.is_out_of_service());
-        let deleted = pod.metadata.is_deleted();
-        let reason = if !on.is_empty() && is_gone(on) {
-            Some(Reason::NodeGone)
-        } else if on.is_empty() {
-            deleted.then_some(Reason::NeverPlaced)
+        let node_name = &pod.spec.node_name;
+        let out_of_service = || node(node_name).is_some_and(|node| node.is_out_of_service());
+        let deleted = pod.metadata.is_terminating();
+        let reason = if !node_name.is_empty() && is_node_missing(node_name) {
+            Some(Reason::NodeDeleted)
+        } else if node_name.is_empty() {
+            deleted.then_some(Reason::UnscheduledTerminating)
         } else {
             (deleted && out_of_service()).then_some(Reason::OutOfService)
         };
         match reason {
             Some(reason) => plan.push((Arc::clone(pod), reason)),
-            None if pod.has_ended() => ended.push(Arc::clone(pod)),
+            None if pod.is_terminal() => terminated.push(Arc::clone(pod)),
             None => {}
         }
     }
-    let surplus = ended.len().saturating_sub(ENDED_MAX);
+    let surplus = terminated.len().saturating_sub(TERMINATED_PODS_MAX);
     // Evicted pods first, then the oldest.
-    ended.sort_by_key(|pod| {
+    terminated.sort_by_key(|pod| {
         (pod.status.reason != EVICTED, pod.metadata.creation_timestamp, pod.metadata.name.clone())
     });
-    plan.extend(ended.into_iter().take(surplus).map(|pod| (pod, Reason::Ended)));
+    plan.extend(terminated.into_iter().take(surplus).map(|pod| (pod, Reason::Terminated)));
     plan
 }
 
@@ -83,20 +83,20 @@ pub fn plan(
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     // Collect immediately for an out-of-service node: the operator is waiting for its pods to be
     // replaced.
-    let released = Arc::new(Notify::new());
-    let notify = Arc::clone(&released);
+    let out_of_service = Arc::new(Notify::new());
+    let notify = Arc::clone(&out_of_service);
     let check = move |node: &Node| {
         if node.is_out_of_service() {
             notify.notify_one();
         }
     };
-    context.nodes.on_version(check.clone());
-    let all = Arc::clone(context);
+    context.nodes.on_old_and_new(check.clone());
+    let handler_context = Arc::clone(context);
     context.pods.on_change(move |change| {
-        let is_first = change.old.as_ref().is_none_or(|old| !old.metadata.is_deleted());
-        let deleted = change.new.as_ref().filter(|pod| is_first && pod.metadata.is_deleted());
+        let was_active = change.old.as_ref().is_none_or(|old| !old.metadata.is_terminating());
+        let deleted = change.new.as_ref().filter(|pod| was_active && pod.metadata.is_terminating());
         deleted
-            .and_then(|pod| all.nodes.get("", &pod.spec.node_name))
+            .and_then(|pod| handler_context.nodes.get("", &pod.spec.node_name))
             .iter()
             .for_each(|node| check(node));
     });
@@ -105,8 +105,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let mut missing = HashMap::new();
         loop {
             tokio::select! {
-                () = tokio::time::sleep(PERIOD) => {}
-                () = released.notified() => {}
+                () = tokio::time::sleep(GC_INTERVAL) => {}
+                () = out_of_service.notified() => {}
                 () = cancel.cancelled() => return,
             }
             let pods = context.pods.list();
@@ -117,10 +117,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
                 |name| context.nodes.get("", name).is_some(),
                 now,
             );
-            let is_gone = |name: &str| {
-                missing.get(name).is_some_and(|since| now.duration_since(*since) >= QUARANTINE)
+            let is_node_missing = |name: &str| {
+                missing
+                    .get(name)
+                    .is_some_and(|since| now.duration_since(*since) >= QUARANTINE_PERIOD)
             };
-            for (pod, reason) in plan(&pods, |name| context.nodes.get("", name), is_gone) {
+            for (pod, reason) in plan(&pods, |name| context.nodes.get("", name), is_node_missing) {
                 if let Err(error) = remove(&context, &pod, reason).await {
                     tracing::debug!(pod = pod.metadata.name, %error, "cannot garbage-collect pod");
                 }
@@ -133,12 +135,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 /// dropped from the map, so a later node with the same name gets a full quarantine period.
 fn track_missing_nodes<'a>(
     missing: &mut HashMap<String, Instant>,
-    named: impl Iterator<Item = &'a str>,
+    node_names: impl Iterator<Item = &'a str>,
     exists: impl Fn(&str) -> bool,
     now: Instant,
 ) {
     let before = std::mem::take(missing);
-    for name in named.filter(|name| !name.is_empty() && !exists(name)) {
+    for name in node_names.filter(|name| !name.is_empty() && !exists(name)) {
         missing.entry(name.to_owned()).or_insert_with(|| before.get(name).copied().unwrap_or(now));
     }
 }
@@ -146,9 +148,13 @@ fn track_missing_nodes<'a>(
 async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Error> {
     let meta = &pod.metadata;
     match reason {
-        Reason::NodeGone => {
+        Reason::NodeDeleted => {
             // Confirm with the API server that the node is gone, because the cache may be stale.
-            match context.client().get::<Bare>(NODES, "", &pod.spec.node_name).await {
+            match context
+                .client()
+                .get::<PartialObjectMetadata>(NODES, "", &pod.spec.node_name)
+                .await
+            {
                 Ok(_) => return Ok(()),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => return Err(error),
@@ -163,7 +169,7 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
             )
             .await?;
         }
-        Reason::OutOfService | Reason::NeverPlaced | Reason::Ended => {
+        Reason::OutOfService | Reason::UnscheduledTerminating | Reason::Terminated => {
             disruption_target::fail(context, pod, None).await?
         }
     }
@@ -207,20 +213,20 @@ mod tests {
         let cases = [
             (pod("here", "Running", false), None),
             (pod("here", "Running", true), None),
-            (pod("gone", "Running", false), Some(Reason::NodeGone)),
+            (pod("gone", "Running", false), Some(Reason::NodeDeleted)),
             (pod("out", "Running", false), None),
             (pod("out", "Running", true), Some(Reason::OutOfService)),
             (pod("", "Pending", false), None),
-            (pod("", "Pending", true), Some(Reason::NeverPlaced)),
+            (pod("", "Pending", true), Some(Reason::UnscheduledTerminating)),
             (pod("here", "Failed", false), None),
         ];
-        for (pod, wanted) in cases {
-            let found = plan(&[Arc::clone(&pod)], node, |name| name == "gone")
+        for (pod, expected) in cases {
+            let actual = plan(&[Arc::clone(&pod)], node, |name| name == "gone")
                 .first()
                 .map(|(_, reason)| *reason);
-            assert_eq!(found, wanted, "{pod:?}");
+            assert_eq!(actual, expected, "{pod:?}");
         }
-        let many = vec![pod("here", "Succeeded", false); ENDED_MAX + 2];
+        let many = vec![pod("here", "Succeeded", false); TERMINATED_PODS_MAX + 2];
         assert_eq!(plan(&many, node, |_| false).len(), 2);
     }
 
@@ -239,13 +245,14 @@ mod tests {
             "status": {"phase": "Pending"},
         });
         let has_failed = |pod: &Value| pod["status"]["phase"] == "Failed";
-        testing::work_until_changed(&[start], [pod], [], ("v1/pods", "n/p"), has_failed).await;
+        testing::run_until_object_matches(&[start], [pod], [], ("v1/pods", "n/p"), has_failed)
+            .await;
     }
 
     #[test]
     fn missing_node_is_tracked_until_it_reappears() {
-        let began = Instant::now();
-        let at = |second| began + Duration::from_secs(second);
+        let started_at = Instant::now();
+        let at = |second| started_at + Duration::from_secs(second);
         let mut missing = HashMap::new();
         track_missing_nodes(&mut missing, ["a", "b", ""].into_iter(), |name| name == "b", at(0));
         track_missing_nodes(&mut missing, ["a", "b"].into_iter(), |name| name == "b", at(50));
@@ -256,10 +263,10 @@ mod tests {
 
     #[test]
     fn missing_node_without_pods_is_not_tracked() {
-        let began = Instant::now();
-        let later = began + Duration::from_secs(100);
+        let started_at = Instant::now();
+        let later = started_at + Duration::from_secs(100);
         let mut missing = HashMap::new();
-        track_missing_nodes(&mut missing, ["a", "b"].into_iter(), |_| false, began);
+        track_missing_nodes(&mut missing, ["a", "b"].into_iter(), |_| false, started_at);
         track_missing_nodes(&mut missing, std::iter::empty(), |_| false, later);
         track_missing_nodes(&mut missing, ["a"].into_iter(), |_| false, later);
         assert_eq!(missing, HashMap::from([("a".to_owned(), later)]));

@@ -20,7 +20,7 @@ use crate::{
     pod_control::{
         self, BURST_MAX, Owner, claim, from_template, sort_for_deletion, template_labels,
     },
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
     shared_informer::SharedInformer,
 };
 
@@ -36,23 +36,23 @@ pub struct Plan {
     pub delete: Vec<Arc<Pod>>,
 }
 
-/// Plans one sync. `own` are the set's pods, and `related` the pods of all sets with the same
+/// Plans one sync. `owned` are the set's pods, and `related` the pods of all sets with the same
 /// owner. Scaling down prefers the nodes with the most related pods, to keep them spread.
-pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
-    if set.metadata.is_deleted() {
+pub fn plan(set: &Workload, owned: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
+    if set.metadata.is_terminating() {
         return Plan::default();
     }
-    let mut active: Vec<_> = own.iter().filter(|pod| pod.is_active()).cloned().collect();
-    let wanted = usize::try_from(set.spec.replicas).unwrap_or(0);
-    let surplus = active.len().saturating_sub(wanted).min(BURST_MAX);
-    let create = wanted.saturating_sub(active.len()).min(BURST_MAX);
+    let mut active: Vec<_> = owned.iter().filter(|pod| pod.is_active()).cloned().collect();
+    let desired = usize::try_from(set.spec.replicas).unwrap_or(0);
+    let surplus = active.len().saturating_sub(desired).min(BURST_MAX);
+    let create = desired.saturating_sub(active.len()).min(BURST_MAX);
     if surplus > 0 && surplus < active.len() {
-        let mut crowds = HashMap::<&str, usize>::new();
+        let mut pods_per_node = HashMap::<&str, usize>::new();
         for pod in related.iter().filter(|pod| pod.is_active()) {
-            *crowds.entry(&pod.spec.node_name).or_default() += 1;
+            *pods_per_node.entry(&pod.spec.node_name).or_default() += 1;
         }
         sort_for_deletion(&mut active, |pod| {
-            crowds.get(pod.spec.node_name.as_str()).copied().unwrap_or(0)
+            pods_per_node.get(pod.spec.node_name.as_str()).copied().unwrap_or(0)
         });
     }
     active.truncate(surplus);
@@ -60,7 +60,7 @@ pub fn plan(set: &Workload, own: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
 }
 
 /// Status counters that are omitted when zero.
-const COUNTS: [&str; 3] = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
+const OPTIONAL_COUNTERS: [&str; 3] = ["fullyLabeledReplicas", "readyReplicas", "availableReplicas"];
 /// This counter is written even when zero.
 const TERMINATING: &str = "terminatingReplicas";
 
@@ -68,18 +68,18 @@ const TERMINATING: &str = "terminatingReplicas";
 /// and message of a failed create or delete.
 pub fn status(
     set: &Workload,
-    own: &[Arc<Pod>],
+    owned: &[Arc<Pod>],
     failure: Option<(&str, String)>,
     now: Timestamp,
 ) -> (Value, Option<Duration>) {
-    let (active, ending): (Vec<_>, Vec<_>) =
-        own.iter().filter(|pod| !pod.has_ended()).partition(|pod| pod.is_active());
+    let (active, terminating): (Vec<_>, Vec<_>) =
+        owned.iter().filter(|pod| !pod.is_terminal()).partition(|pod| pod.is_active());
     let template = template_labels(&set.spec.template);
-    let fully = |pod: &&&Arc<Pod>| {
+    let is_fully_labeled = |pod: &&&Arc<Pod>| {
         template.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
     };
     let seconds = set.spec.min_ready_seconds;
-    let again = active
+    let requeue_after = active
         .iter()
         .filter_map(|pod| pod.available_in(seconds, now))
         .min()
@@ -100,7 +100,7 @@ pub fn status(
         None => conditions.retain(|condition| condition.r#type != condition_type::REPLICA_FAILURE),
     }
     let counts = [
-        active.iter().filter(fully).count(),
+        active.iter().filter(is_fully_labeled).count(),
         active.iter().filter(|pod| pod.is_ready()).count(),
         active.iter().filter(|pod| pod.is_available(seconds, now)).count(),
     ];
@@ -108,28 +108,28 @@ pub fn status(
     let mut status = json!({
         "replicas": active.len(),
         "observedGeneration": generation,
-        TERMINATING: ending.len(),
+        TERMINATING: terminating.len(),
     });
-    for (name, count) in COUNTS.into_iter().zip(counts) {
+    for (name, count) in OPTIONAL_COUNTERS.into_iter().zip(counts) {
         status[name] = if count > 0 { json!(count) } else { Value::Null };
     }
     status["conditions"] = if conditions.is_empty() { Value::Null } else { json!(conditions) };
-    (status, again)
+    (status, requeue_after)
 }
 
 /// Whether the desired status differs from the set's current status.
-fn differs(set: &Workload, want: &Value) -> bool {
+fn differs(set: &Workload, desired: &Value) -> bool {
     // A ReplicaSet's status has none of the fields that only Deployments use.
-    !WorkloadStatus::deserialize(want).is_ok_and(|want| want == set.status)
+    !WorkloadStatus::deserialize(desired).is_ok_and(|desired| desired == set.status)
 }
 
 /// Starts the ReplicaSet controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicaset");
     run::enqueue_changed(&context.replica_sets, &queue);
-    let adopting = Arc::clone(context);
+    let orphan_context = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "ReplicaSet", move |pod| {
-        let sets = adopting.replica_sets.in_namespace(&pod.namespace);
+        let sets = orphan_context.replica_sets.in_namespace(&pod.namespace);
         sets.iter().filter(|set| set.selects(&pod.labels)).map(|set| set.metadata.key()).collect()
     });
     run::controller(context, &queue, "replicaset", cancel, |context, key| async move {
@@ -149,23 +149,24 @@ pub fn start_replication(
 ) -> BoxFuture<'static, ()> {
     let queue = run::queue("replicationmanager");
     run::enqueue_changed(&context.replication_controllers, &queue);
-    let adopting = Arc::clone(context);
+    let orphan_context = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "ReplicationController", move |pod| {
-        let all = adopting.replication_controllers.in_namespace(&pod.namespace);
-        all.iter()
-            .filter(|one| one.0.selects(&pod.labels))
-            .map(|one| one.0.metadata.key())
+        let controllers = orphan_context.replication_controllers.in_namespace(&pod.namespace);
+        controllers
+            .iter()
+            .filter(|controller| controller.0.selects(&pod.labels))
+            .map(|controller| controller.0.metadata.key())
             .collect()
     });
     run::controller(context, &queue, "replicationmanager", cancel, |context, key| async move {
         match context.replication_controllers.get(&key.namespace, &key.name) {
-            Some(found) => {
+            Some(controller) => {
                 reconcile(
                     &context,
                     &context.replica_sets,
                     &context.pods,
                     REPLICATION_CONTROLLERS,
-                    &found.0,
+                    &controller.0,
                 )
                 .await
             }
@@ -180,29 +181,29 @@ async fn reconcile(
     pod_cache: &SharedInformer<Pod>,
     key: ResourceKey,
     set: &Workload,
-) -> Reconciled {
+) -> ReconcileResult {
     let meta = &set.metadata;
-    if let Some(wait) = context.expectations.wait_of(meta) {
-        let (mut status, again) =
+    if let Some(expires_in) = context.expectations.time_until_expiry(meta) {
+        let (mut status, requeue_after) =
             status(set, &indexers::owned(pod_cache, meta), None, Timestamp::now());
         // Update only the counts, because this sync has not acted on the spec.
         let current = json!(set.status);
-        for kept in ["observedGeneration", "conditions"] {
-            status[kept] = current[kept].clone();
+        for field in ["observedGeneration", "conditions"] {
+            status[field] = current[field].clone();
         }
-        return report(context, key, set, status, true)
-            .await
-            .map(|deferred| run::sooner(Some(wait), run::sooner(again, deferred)));
+        return sync_status(context, key, set, status, true).await.map(|deferred| {
+            run::min_delay(Some(expires_in), run::min_delay(requeue_after, deferred))
+        });
     }
     let owner = Owner { key, meta };
-    let mut near = indexers::near(pod_cache, meta);
+    let mut candidates = indexers::owned_and_orphaned(pod_cache, meta);
     // Terminated pods are neither counted nor adopted.
-    near.retain(|pod| !pod.has_ended());
-    let claim = claim(meta, near, |pod: &Pod| set.selects(&pod.metadata.labels));
-    let own = pod_control::adopt_and_release(context, owner, PODS, claim, &[]).await?;
-    let has_surplus = own.len() > usize::try_from(set.spec.replicas).unwrap_or(0);
-    let related = if has_surplus { related(set_cache, pod_cache, meta) } else { Vec::new() };
-    let plan = plan(set, &own, &related);
+    candidates.retain(|pod| !pod.is_terminal());
+    let claim = claim(meta, candidates, |pod: &Pod| set.selects(&pod.metadata.labels));
+    let owned = pod_control::adopt_and_release(context, owner, PODS, claim, &[]).await?;
+    let has_surplus = owned.len() > usize::try_from(set.spec.replicas).unwrap_or(0);
+    let related = if has_surplus { related_pods(set_cache, pod_cache, meta) } else { Vec::new() };
+    let plan = plan(set, &owned, &related);
     let pods: Vec<_> = (0..plan.create).map(|_| from_template(&set.spec.template, owner)).collect();
     let (_, created) = pod_control::create_all(context, pod_cache, owner, &pods).await;
     let created = match created {
@@ -216,25 +217,27 @@ async fn reconcile(
         (Ok(()), Err(error)) => Some(("FailedDelete", error.to_string())),
         (Ok(()), Ok(())) => None,
     };
-    let (status, again) = status(set, &indexers::owned(pod_cache, meta), failure, Timestamp::now());
-    let deferred = report(context, key, set, status, created.is_ok() && deleted.is_ok()).await?;
-    created.and(deleted).map(|()| run::sooner(again, deferred))
+    let (status, requeue_after) =
+        status(set, &indexers::owned(pod_cache, meta), failure, Timestamp::now());
+    let deferred =
+        sync_status(context, key, set, status, created.is_ok() && deleted.is_ok()).await?;
+    created.and(deleted).map(|()| run::min_delay(requeue_after, deferred))
 }
 
 /// Writes the status if it changed, or returns the delay until it is due. A failed sync may not
 /// defer it, because its retry backs off.
-async fn report(
+async fn sync_status(
     context: &BaseContext,
     key: ResourceKey,
     set: &Workload,
     mut status: Value,
     may_defer: bool,
-) -> Reconciled {
+) -> ReconcileResult {
     if let Some(fields) = status.as_object_mut().filter(|_| key == REPLICATION_CONTROLLERS) {
         fields.remove(TERMINATING);
     }
     let deferred = context
-        .progress
+        .status_coalescer
         .defer(&set.metadata.uid, &json!(set.status), &status, set.spec.replicas)
         .filter(|_| may_defer);
     if deferred.is_some() || !differs(set, &status) {
@@ -256,7 +259,7 @@ async fn report(
 }
 
 /// Pods of the sets that belong to the same owner.
-fn related(
+fn related_pods(
     set_cache: &SharedInformer<Workload>,
     pod_cache: &SharedInformer<Pod>,
     meta: &Meta,
@@ -319,10 +322,10 @@ mod tests {
             pod("unassigned", json!({"status": {"phase": "Pending"}})),
         ];
         assert_eq!(names(&plan(&set(1), &pods, &[]).delete), ["unassigned", "unready"]);
-        let on = |name: &str, node: &str| {
+        let pod_on = |name: &str, node: &str| {
             pod(name, json!({"spec": {"nodeName": node}, "status": {"conditions": ready()}}))
         };
-        let pods = [on("a", "x"), on("b", "y"), on("c", "y")];
+        let pods = [pod_on("a", "x"), pod_on("b", "y"), pod_on("c", "y")];
         assert_eq!(
             names(&plan(&set(2), &pods, &pods).delete),
             ["b"],
@@ -344,44 +347,48 @@ mod tests {
         let mut set = set(1);
         set.spec.min_ready_seconds = 10;
         let pods = [pod("a", json!({"status": {"conditions": ready()}}))];
-        let (found, again) = status(&set, &pods, None, "2026-01-01T00:00:04Z".parse().unwrap());
+        let (actual, requeue_after) =
+            status(&set, &pods, None, "2026-01-01T00:00:04Z".parse().unwrap());
         assert_eq!(
-            (found["readyReplicas"].as_i64(), found["availableReplicas"].as_i64()),
+            (actual["readyReplicas"].as_i64(), actual["availableReplicas"].as_i64()),
             (Some(1), None)
         );
-        assert_eq!(again, Some(Duration::from_secs(6)));
-        let (found, again) = status(&set, &pods, None, "2026-01-01T00:00:10Z".parse().unwrap());
-        assert_eq!((found["availableReplicas"].as_i64(), again), (Some(1), None));
+        assert_eq!(requeue_after, Some(Duration::from_secs(6)));
+        let (actual, requeue_after) =
+            status(&set, &pods, None, "2026-01-01T00:00:10Z".parse().unwrap());
+        assert_eq!((actual["availableReplicas"].as_i64(), requeue_after), (Some(1), None));
     }
 
     #[test]
     fn terminating_replicas_is_reported_even_when_zero() {
-        let ending = [pod("a", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}))];
+        let terminating =
+            [pod("a", json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}}))];
         let mut set = set(0);
         set.status =
-            serde_json::from_value(status(&set, &ending, None, Timestamp::UNIX_EPOCH).0).unwrap();
+            serde_json::from_value(status(&set, &terminating, None, Timestamp::UNIX_EPOCH).0)
+                .unwrap();
         assert_eq!(set.status.terminating_replicas, Some(1));
-        let (gone, _) = status(&set, &[], None, Timestamp::UNIX_EPOCH);
+        let (emptied, _) = status(&set, &[], None, Timestamp::UNIX_EPOCH);
         assert_eq!(
-            gone["terminatingReplicas"], 0,
+            emptied["terminatingReplicas"], 0,
             "zero is reported explicitly, because clients may wait for it"
         );
-        assert!(differs(&set, &gone));
+        assert!(differs(&set, &emptied));
     }
 
     #[test]
     fn repeated_failure_does_not_update_status() {
         let mut set = set(1);
         let now = Timestamp::UNIX_EPOCH;
-        let refused = |name: &str| {
+        let rejected = |name: &str| {
             Some(("FailedCreate", format!("pods {name:?} is forbidden: exceeded quota")))
         };
-        set.status = serde_json::from_value(status(&set, &[], refused("rs-a"), now).0).unwrap();
-        let (again, _) = status(&set, &[], refused("rs-b"), now);
+        set.status = serde_json::from_value(status(&set, &[], rejected("rs-a"), now).0).unwrap();
+        let (requeue_after, _) = status(&set, &[], rejected("rs-b"), now);
         assert!(
-            !differs(&set, &again),
+            !differs(&set, &requeue_after),
             "a different pod name in the error must not change the status, which would trigger \
-             another sync: {again}"
+             another sync: {requeue_after}"
         );
     }
 
@@ -396,13 +403,13 @@ mod tests {
             status(&set, &[], Some(("FailedCreate", "exceeded quota".to_owned())), now);
         assert_eq!(failed["conditions"][1]["reason"], "FailedCreate");
         set.status = serde_json::from_value(failed).unwrap();
-        let (well, _) = status(&set, &[], None, now);
+        let (recovered, _) = status(&set, &[], None, now);
         assert_eq!(
-            well["conditions"],
+            recovered["conditions"],
             json!([{"type": "Mine", "status": "True"}]),
             "conditions of other types are preserved"
         );
-        assert!(differs(&set, &well));
+        assert!(differs(&set, &recovered));
     }
 
     #[tokio::test(start_paused = true)]
@@ -437,7 +444,7 @@ mod tests {
         };
         let objects = [set, pod("a", ready()), pod("b", json!([]))];
         let is_counted = |set: &Value| set["status"]["readyReplicas"] == 1;
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             objects,
             [],
@@ -448,23 +455,27 @@ mod tests {
     }
 
     /// Counts the pods created for a one-replica set when a pod with matching labels exists.
-    /// `fresh` is the set's metadata as a live GET returns it.
-    async fn made_beside(mut metadata: Value, fresh: Value) -> usize {
+    /// `live` is the set's metadata as a live GET returns it.
+    async fn count_creates_with_pod(mut metadata: Value, live: Value) -> usize {
         let labels = json!({"app": "web"});
         let template = json!({"metadata": {"labels": labels}, "spec": {"nodeName": "x"}});
         let spec =
             json!({"replicas": 1, "selector": {"matchLabels": labels}, "template": template});
-        let own = json!({"name": "rs", "namespace": "n", "uid": "set"});
-        let set =
-            json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": own, "spec": spec});
+        let set_metadata = json!({"name": "rs", "namespace": "n", "uid": "set"});
+        let set = json!({
+            "apiVersion": "apps/v1",
+            "kind": "ReplicaSet",
+            "metadata": set_metadata,
+            "spec": spec,
+        });
         metadata["labels"] = labels;
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
-        let documents =
-            [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": fresh}))];
-        testing::requests_within(
+        let responses =
+            [("GET /apis/apps/v1/namespaces/n/replicasets/rs", json!({"metadata": live}))];
+        testing::count_requests(
             &[start],
             [set, pod],
-            documents,
+            responses,
             Duration::from_secs(3),
             "/api/v1/namespaces/n/pods",
         )
@@ -480,22 +491,26 @@ mod tests {
             "uid": "set",
             "controller": true,
         });
-        for (namespace, made) in [("other", 1), ("n", 0)] {
+        for (namespace, creates) in [("other", 1), ("n", 0)] {
             let pod = json!({"name": "p", "namespace": namespace, "ownerReferences": [owner]});
-            assert_eq!(made_beside(pod, json!({"uid": "set"})).await, made, "{namespace}");
+            assert_eq!(
+                count_creates_with_pod(pod, json!({"uid": "set"})).await,
+                creates,
+                "{namespace}"
+            );
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn deleted_set_does_not_replace_orphaned_pods() {
-        for fresh in [
+        for live in [
             json!({"uid": "set", "deletionTimestamp": "2026-01-01T00:00:00Z"}),
             json!({"uid": "another"}),
         ] {
             assert_eq!(
-                made_beside(json!({"name": "p", "namespace": "n"}), fresh.clone()).await,
+                count_creates_with_pod(json!({"name": "p", "namespace": "n"}), live.clone()).await,
                 0,
-                "{fresh}"
+                "{live}"
             );
         }
     }

@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     indexers::owned,
-    model::{Bare, Meta, Pod},
+    model::{Meta, PartialObjectMetadata, Pod},
     pod_control::Owner,
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads resource_claims, pods);
@@ -28,7 +28,7 @@ context!(Context reads resource_claims, pods);
 /// Protects an allocated claim from deletion.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Annotation on a generated claim that names its entry in the pod's `spec.resourceClaims`.
-const CLAIM_OF_POD: &str = "resource.kubernetes.io/pod-claim-name";
+const POD_CLAIM_NAME_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
 /// Maximum length of the `generateName` prefix, to which five random characters are appended.
 const NAME_MAX: usize = 57;
 
@@ -45,27 +45,27 @@ pub struct ClaimStatus {
     /// `None` until devices are allocated.
     pub allocation: Option<Allocation>,
     /// The consumers that may use the devices.
-    reserved_for: Vec<User>,
+    reserved_for: Vec<Consumer>,
 }
 
 /// The API's `AllocationResult`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Allocation {
-    pub devices: Results,
+    pub devices: DeviceAllocation,
 }
 
 /// The API's `DeviceAllocationResult`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Results {
-    pub results: Vec<Allocated>,
+pub struct DeviceAllocation {
+    pub results: Vec<AllocatedDevice>,
 }
 
 /// A device allocated to a claim.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Allocated {
+pub struct AllocatedDevice {
     pub driver: String,
     pub pool: String,
     /// The device's name within its pool.
@@ -75,21 +75,22 @@ pub struct Allocated {
 }
 
 impl ResourceClaim {
-    pub fn devices(&self) -> impl Iterator<Item = &Allocated> {
+    pub fn devices(&self) -> impl Iterator<Item = &AllocatedDevice> {
         self.status.allocation.iter().flat_map(|allocation| &allocation.devices.results)
     }
 
     /// Names and UIDs of the pods that the claim is reserved for.
     pub fn pods(&self) -> impl Iterator<Item = (&str, &str)> {
-        let pods = self.status.reserved_for.iter().filter(|user| user.resource == PODS.plural);
-        pods.map(|user| (user.name.as_str(), user.uid.as_str()))
+        let pods =
+            self.status.reserved_for.iter().filter(|consumer| consumer.resource == PODS.plural);
+        pods.map(|consumer| (consumer.name.as_str(), consumer.uid.as_str()))
     }
 }
 
 /// An entry of `status.reservedFor`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct User {
+struct Consumer {
     #[serde(skip_serializing_if = "String::is_empty")]
     api_group: String,
     resource: String,
@@ -103,41 +104,42 @@ crate::model::objects!(ResourceClaim);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ClaimPlan {
     /// The new `reservedFor`, if it changes.
-    users: Option<Vec<User>>,
+    consumers: Option<Vec<Consumer>>,
     /// Whether to clear the allocation.
-    is_free: bool,
+    should_deallocate: bool,
     /// Whether to remove the finalizer.
-    is_unprotected: bool,
+    should_remove_finalizer: bool,
     /// Whether to delete the claim, because the pod that it was generated for has finished.
     should_delete: bool,
 }
 
 /// Whether a pod has terminated, or was deleted before being scheduled.
-fn is_over(pod: &Pod) -> bool {
-    pod.has_ended() || (pod.metadata.is_deleted() && pod.spec.node_name.is_empty())
+fn is_pod_done(pod: &Pod) -> bool {
+    pod.is_terminal() || (pod.metadata.is_terminating() && pod.spec.node_name.is_empty())
 }
 
-/// Plans the changes to a claim. `over` holds the UIDs of finished pods.
-fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
+/// Plans the changes to a claim. `done_pods` holds the UIDs of finished pods.
+fn plan_claim(claim: &ResourceClaim, done_pods: &BTreeSet<String>) -> ClaimPlan {
     let meta = &claim.metadata;
     let status = &claim.status;
-    let users: Vec<User> = status
+    let consumers: Vec<Consumer> = status
         .reserved_for
         .iter()
-        .filter(|user| user.resource != PODS.plural || !over.contains(&user.uid))
+        .filter(|consumer| consumer.resource != PODS.plural || !done_pods.contains(&consumer.uid))
         .cloned()
         .collect();
-    let changes = users.len() < status.reserved_for.len();
-    let is_unused = users.is_empty();
-    let ends = meta.has_finalizer(FINALIZER) && is_unused && (changes || meta.is_deleted());
-    let made_for = meta.controller().filter(|owner| owner.kind == PODS.kind);
+    let consumers_changed = consumers.len() < status.reserved_for.len();
+    let is_unused = consumers.is_empty();
+    let is_released =
+        meta.has_finalizer(FINALIZER) && is_unused && (consumers_changed || meta.is_terminating());
+    let owner_pod = meta.controller().filter(|owner| owner.kind == PODS.kind);
     ClaimPlan {
-        users: changes.then_some(users),
-        is_free: ends && status.allocation.is_some(),
-        is_unprotected: ends,
+        consumers: consumers_changed.then_some(consumers),
+        should_deallocate: is_released && status.allocation.is_some(),
+        should_remove_finalizer: is_released,
         should_delete: is_unused
-            && !meta.is_deleted()
-            && made_for.is_some_and(|owner| over.contains(&owner.uid)),
+            && !meta.is_terminating()
+            && owner_pod.is_some_and(|owner| done_pods.contains(&owner.uid)),
     }
 }
 
@@ -145,12 +147,14 @@ fn settle(claim: &ResourceClaim, over: &BTreeSet<String>) -> ClaimPlan {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim");
     run::enqueue_changed(&context.resource_claims, &queue);
-    let add = Arc::clone(&queue);
-    context.pods.on_version(move |pod| pod.device_claims().for_each(|claim| add.add(claim)));
+    let handler_queue = Arc::clone(&queue);
+    context.pods.on_old_and_new(move |pod| {
+        pod.resource_claim_keys().for_each(|claim| handler_queue.add(claim))
+    });
     run::controller(context, &queue, "resource_claim", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(claim) = context.resource_claims.get(&key.namespace, &key.name) else {
         return Ok(None);
     };
@@ -159,33 +163,34 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         .status
         .reserved_for
         .iter()
-        .filter(|user| user.resource == PODS.plural)
-        .map(|user| (&user.name, &user.uid, true));
-    let mut over = BTreeSet::new();
-    for (name, uid, is_user) in pods.chain(owner.map(|owner| (&owner.name, &owner.uid, false))) {
-        if pod_is_over(&context, &key.namespace, name, uid, is_user).await? {
-            over.insert(uid.clone());
+        .filter(|consumer| consumer.resource == PODS.plural)
+        .map(|consumer| (&consumer.name, &consumer.uid, true));
+    let mut done_pods = BTreeSet::new();
+    for (name, uid, is_consumer) in pods.chain(owner.map(|owner| (&owner.name, &owner.uid, false)))
+    {
+        if check_pod_done(&context, &key.namespace, name, uid, is_consumer).await? {
+            done_pods.insert(uid.clone());
         }
     }
-    let settled = settle(&claim, &over);
+    let plan = plan_claim(&claim, &done_pods);
     let mut version = claim.metadata.resource_version.clone();
-    if settled.users.is_some() || settled.is_free {
+    if plan.consumers.is_some() || plan.should_deallocate {
         let mut status = json!({});
-        if let Some(users) = &settled.users {
-            status["reservedFor"] = json!(users);
+        if let Some(consumers) = &plan.consumers {
+            status["reservedFor"] = json!(consumers);
         }
-        if settled.is_free {
+        if plan.should_deallocate {
             status["allocation"] = Value::Null;
         }
         let patch =
             Patch::Merge(json!({ "metadata": { "resourceVersion": version }, "status": status }));
-        let changed: Bare = context
+        let changed: PartialObjectMetadata = context
             .client()
             .patch(RESOURCE_CLAIMS, &key.namespace, &key.name, Some("status"), patch)
             .await?;
         version = changed.metadata.resource_version;
     }
-    if settled.is_unprotected {
+    if plan.should_remove_finalizer {
         let finalizers: Vec<_> =
             claim.metadata.finalizers.iter().filter(|name| *name != FINALIZER).collect();
         let patch = Patch::Merge(
@@ -198,7 +203,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
                 .await,
         )?;
     }
-    if settled.should_delete {
+    if plan.should_delete {
         let options = DeleteOptions::with_uid(&claim.metadata.uid);
         ignore_not_found(
             context.client().delete(RESOURCE_CLAIMS, &key.namespace, &key.name, &options).await,
@@ -209,21 +214,21 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 
 /// Whether a pod has finished or is gone. Queries the API server on a cache miss or UID mismatch,
 /// because the pod may be newer than the cache.
-async fn pod_is_over(
+async fn check_pod_done(
     context: &Context,
     namespace: &str,
     name: &str,
     uid: &str,
-    is_user: bool,
+    is_consumer: bool,
 ) -> Result<bool, Error> {
     match context.pods.get(namespace, name) {
-        Some(pod) if pod.metadata.uid == uid => return Ok(is_over(&pod)),
+        Some(pod) if pod.metadata.uid == uid => return Ok(is_pod_done(&pod)),
         // The garbage collector deletes claims whose owning pod is gone.
-        None if !is_user => return Ok(false),
+        None if !is_consumer => return Ok(false),
         _ => {}
     }
     match context.client().get::<Pod>(PODS, namespace, name).await {
-        Ok(pod) => Ok(pod.metadata.uid != uid || is_over(&pod)),
+        Ok(pod) => Ok(pod.metadata.uid != uid || is_pod_done(&pod)),
         Err(error) if error.is_not_found() => Ok(true),
         Err(error) => Err(error),
     }
@@ -235,27 +240,27 @@ pub fn start_templates(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_claim_template");
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         change
             .new
             .iter()
             .filter(|pod| !pod.spec.resource_claims.is_empty())
-            .for_each(|pod| add.add(pod.metadata.key()));
+            .for_each(|pod| handler_queue.add(pod.metadata.key()));
     });
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
     context.resource_claims.on_change(move |change| {
-        pods_concerned(&all, change.old.as_deref(), change.new.as_deref())
+        affected_pods(&handler_context, change.old.as_deref(), change.new.as_deref())
             .into_iter()
-            .for_each(|pod| add.add(pod));
+            .for_each(|pod| handler_queue.add(pod));
     });
     run::controller(context, &queue, "resource_claim_template", cancel, reconcile_pod)
 }
 
 /// The pods to enqueue when a claim changes, so that a deleted claim is recreated and a newly
 /// allocated claim is reserved for its bound pods.
-fn pods_concerned(
+fn affected_pods(
     context: &Context,
     old: Option<&ResourceClaim>,
     new: Option<&ResourceClaim>,
@@ -274,41 +279,42 @@ fn pods_concerned(
             let key = meta.key();
             let pods = context.pods.in_namespace(&meta.namespace);
             let uses = |pod: &&Arc<Pod>| {
-                !pod.spec.node_name.is_empty() && pod.device_claims().any(|claim| claim == key)
+                !pod.spec.node_name.is_empty()
+                    && pod.resource_claim_keys().any(|claim| claim == key)
             };
             pods.iter().filter(uses).map(|pod| pod.metadata.key()).collect()
         }
     }
 }
 
-async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> Reconciled {
-    let known = context.pods.get(&key.namespace, &key.name);
-    let Some(pod) = known.filter(|pod| !pod.metadata.is_deleted() && !is_over(pod)) else {
+async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
+    let cached = context.pods.get(&key.namespace, &key.name);
+    let Some(pod) = cached.filter(|pod| !pod.metadata.is_terminating() && !is_pod_done(pod)) else {
         return Ok(None);
     };
-    let mut made = Vec::new();
+    let mut generated = Vec::new();
     for claim in &pod.spec.resource_claims {
         let Some(template) = &claim.resource_claim_template_name else { continue };
         match ensure_claim(&context, &pod, &claim.name, template).await {
-            Ok(name) => made
+            Ok(name) => generated
                 .extend(name.map(|name| json!({ "name": claim.name, "resourceClaimName": name }))),
             Err(error) => {
-                let words = format!("PodResourceClaim {}: {error}", claim.name);
+                let message = format!("PodResourceClaim {}: {error}", claim.name);
                 let owner = Owner { key: PODS, meta: &pod.metadata };
                 context.recorder.by("resource_claim").event(
                     &owner.reference(),
                     EventType::Warning,
                     "FailedResourceClaimCreation",
-                    words,
+                    message,
                 );
                 return Err(error);
             }
         }
     }
-    if !made.is_empty() {
+    if !generated.is_empty() {
         let patch = json!({
             "metadata": { "uid": pod.metadata.uid },
-            "status": { "resourceClaimStatuses": made },
+            "status": { "resourceClaimStatuses": generated },
         });
         let patched = context.client().patch::<()>(
             PODS,
@@ -334,9 +340,9 @@ async fn ensure_claim(
     template: &str,
 ) -> Result<Option<String>, Error> {
     let namespace = &pod.metadata.namespace;
-    if let Some(known) = pod.status.resource_claim_statuses.iter().find(|known| known.name == claim)
+    if let Some(entry) = pod.status.resource_claim_statuses.iter().find(|entry| entry.name == claim)
     {
-        let Some(name) = &known.resource_claim_name else { return Ok(None) };
+        let Some(name) = &entry.resource_claim_name else { return Ok(None) };
         if context.resource_claims.get(namespace, name).is_some() {
             return Ok(None);
         }
@@ -346,25 +352,32 @@ async fn ensure_claim(
         }
     }
     // Reuse a claim that was created but not recorded in the pod's status.
-    let is_it = |own: &&Arc<ResourceClaim>| {
-        own.metadata.annotations.get(CLAIM_OF_POD).is_some_and(|name| name == claim)
+    let is_for_claim = |existing: &&Arc<ResourceClaim>| {
+        existing
+            .metadata
+            .annotations
+            .get(POD_CLAIM_NAME_ANNOTATION)
+            .is_some_and(|name| name == claim)
     };
-    if let Some(own) = owned(&context.resource_claims, &pod.metadata).iter().find(is_it) {
-        return Ok(Some(own.metadata.name.clone()));
+    if let Some(existing) = owned(&context.resource_claims, &pod.metadata).iter().find(is_for_claim)
+    {
+        return Ok(Some(existing.metadata.name.clone()));
     }
     let template: Value =
         context.client().get(RESOURCE_CLAIM_TEMPLATES, namespace, template).await?;
-    let made: ResourceClaim =
-        context.client().create(RESOURCE_CLAIMS, namespace, &body(pod, claim, &template)).await?;
-    let name = made.metadata.name;
+    let created: ResourceClaim = context
+        .client()
+        .create(RESOURCE_CLAIMS, namespace, &build_claim(pod, claim, &template))
+        .await?;
+    let name = created.metadata.name;
     wait_for_cache(|| context.resource_claims.get(namespace, &name).is_some()).await;
     Ok(Some(name))
 }
 
-fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
-    let own = &template["spec"]["metadata"];
-    let mut annotations = own["annotations"].as_object().cloned().unwrap_or_default();
-    annotations.insert(CLAIM_OF_POD.to_owned(), json!(claim));
+fn build_claim(pod: &Pod, claim: &str, template: &Value) -> Value {
+    let metadata = &template["spec"]["metadata"];
+    let mut annotations = metadata["annotations"].as_object().cloned().unwrap_or_default();
+    annotations.insert(POD_CLAIM_NAME_ANNOTATION.to_owned(), json!(claim));
     let mut owner = Owner { key: PODS, meta: &pod.metadata }.controller();
     if let Some(owner) = owner.as_object_mut() {
         owner.remove("blockOwnerDeletion");
@@ -374,7 +387,7 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
         "kind": RESOURCE_CLAIMS.kind,
         "metadata": {
             "generateName": name_prefix(&pod.metadata.name, claim),
-            "labels": own["labels"],
+            "labels": metadata["labels"],
             "annotations": annotations,
             "ownerReferences": [owner],
         },
@@ -385,32 +398,34 @@ fn body(pod: &Pod, claim: &str, template: &Value) -> Value {
 /// The `generateName` prefix of a generated claim. Long pod and claim names are truncated
 /// proportionally.
 fn name_prefix(pod: &str, claim: &str) -> String {
-    let whole = format!("{pod}-{claim}-");
-    if whole.len() <= NAME_MAX {
-        return whole;
+    let full_name = format!("{pod}-{claim}-");
+    if full_name.len() <= NAME_MAX {
+        return full_name;
     }
     // Names of pods and claims are ASCII.
-    let part = |name: &str, length: usize| name[..name.len() * NAME_MAX / length].to_owned();
-    let first = part(pod, whole.len());
-    format!("{first}-{}", part(claim, whole.len()))
+    let shorten = |name: &str, length: usize| name[..name.len() * NAME_MAX / length].to_owned();
+    let first = shorten(pod, full_name.len());
+    format!("{first}-{}", shorten(claim, full_name.len()))
 }
 
 /// Reserves claims for a pod that was bound without the scheduler.
 async fn reserve(context: &Context, pod: &Pod) -> Result<(), Error> {
-    for key in pod.device_claims() {
+    for key in pod.resource_claim_keys() {
         let Some(claim) = context.resource_claims.get(&key.namespace, &key.name) else { continue };
-        let is_reserved = claim.status.reserved_for.iter().any(|user| user.uid == pod.metadata.uid);
+        let is_reserved =
+            claim.status.reserved_for.iter().any(|consumer| consumer.uid == pod.metadata.uid);
         if claim.status.allocation.is_none() || is_reserved {
             continue;
         }
         let name = pod.metadata.name.clone();
         let uid = pod.metadata.uid.clone();
-        let own = User { resource: PODS.plural.to_owned(), name, uid, ..User::default() };
-        let users: Vec<_> = claim.status.reserved_for.iter().chain([&own]).collect();
+        let reservation =
+            Consumer { resource: PODS.plural.to_owned(), name, uid, ..Consumer::default() };
+        let consumers: Vec<_> = claim.status.reserved_for.iter().chain([&reservation]).collect();
         let version = &claim.metadata.resource_version;
         let patch = json!({
             "metadata": { "resourceVersion": version },
-            "status": { "reservedFor": users },
+            "status": { "reservedFor": consumers },
         });
         context
             .client()
@@ -456,12 +471,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn recreated_pod_keeps_reservation_while_cache_is_stale() {
-        let is_taken_back = async |there: &str| {
+        let is_unreserved = async |live_uid: &str| {
             let claim =
                 stored(&json!({"reservedFor": [{"resource": "pods", "name": "p", "uid": "new"}]}));
-            let now = [("/api/v1/namespaces/n/pods/p", pod(there))];
+            let now = [("/api/v1/namespaces/n/pods/p", pod(live_uid))];
             let path = "/apis/resource.k8s.io/v1/namespaces/n/resourceclaims/c/status";
-            testing::requests_within(
+            testing::count_requests(
                 &[start],
                 [pod("old"), claim],
                 now,
@@ -471,8 +486,8 @@ mod tests {
             .await
                 > 0
         };
-        assert!(!is_taken_back("new").await);
-        assert!(is_taken_back("newer").await);
+        assert!(!is_unreserved("new").await);
+        assert!(is_unreserved("newer").await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -497,13 +512,21 @@ mod tests {
         const BOTH: &[run::Start<Context>] = &[start_templates, allocate];
         let is_reserved = |claim: &Value| claim["status"]["reservedFor"][0]["uid"] == "u";
         let claims = ("resource.k8s.io/v1/resourceclaims", "n/c");
-        testing::work_until_changed(BOTH, [pod("u"), stored(&json!({}))], [], claims, is_reserved)
-            .await;
+        testing::run_until_object_matches(
+            BOTH,
+            [pod("u"), stored(&json!({}))],
+            [],
+            claims,
+            is_reserved,
+        )
+        .await;
     }
 
-    fn claim(users: &[&str], owner: Option<&str>, is_deleted: bool) -> ResourceClaim {
-        let users: Vec<_> =
-            users.iter().map(|uid| json!({"resource": "pods", "name": uid, "uid": uid})).collect();
+    fn claim(consumers: &[&str], owner: Option<&str>, is_deleted: bool) -> ResourceClaim {
+        let consumers: Vec<_> = consumers
+            .iter()
+            .map(|uid| json!({"resource": "pods", "name": uid, "uid": uid}))
+            .collect();
         let owners: Vec<_> = owner
             .iter()
             .map(|uid| json!({"kind": "Pod", "uid": uid, "controller": true}))
@@ -515,22 +538,22 @@ mod tests {
             "deletionTimestamp": deleted,
         });
         serde_json::from_value(
-            json!({"metadata": metadata, "status": {"allocation": {}, "reservedFor": users}}),
+            json!({"metadata": metadata, "status": {"allocation": {}, "reservedFor": consumers}}),
         )
         .unwrap()
     }
 
     #[test]
     fn claim_is_deallocated_when_its_last_pod_finishes() {
-        let over =
+        let done_pods =
             |uids: &[&str]| uids.iter().map(|uid| (*uid).to_owned()).collect::<BTreeSet<_>>();
-        let shared = settle(&claim(&["1", "2"], None, false), &over(&["1"]));
-        assert_eq!(shared.users.as_ref().map(Vec::len), Some(1));
-        assert!(!shared.is_free && !shared.is_unprotected);
-        let last = settle(&claim(&["1"], None, false), &over(&["1"]));
-        assert!(last.is_free && last.is_unprotected && !last.should_delete);
-        assert!(settle(&claim(&["1"], Some("1"), false), &over(&["1"])).should_delete);
-        let unused = settle(&claim(&[], None, false), &over(&[]));
+        let shared = plan_claim(&claim(&["1", "2"], None, false), &done_pods(&["1"]));
+        assert_eq!(shared.consumers.as_ref().map(Vec::len), Some(1));
+        assert!(!shared.should_deallocate && !shared.should_remove_finalizer);
+        let last = plan_claim(&claim(&["1"], None, false), &done_pods(&["1"]));
+        assert!(last.should_deallocate && last.should_remove_finalizer && !last.should_delete);
+        assert!(plan_claim(&claim(&["1"], Some("1"), false), &done_pods(&["1"])).should_delete);
+        let unused = plan_claim(&claim(&[], None, false), &done_pods(&[]));
         assert_eq!(
             unused,
             ClaimPlan::default(),
@@ -538,7 +561,7 @@ mod tests {
              it in advance"
         );
         assert!(
-            settle(&claim(&[], None, true), &over(&[])).is_unprotected,
+            plan_claim(&claim(&[], None, true), &done_pods(&[])).should_remove_finalizer,
             "no other component would remove the finalizer"
         );
     }

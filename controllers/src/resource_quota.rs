@@ -33,7 +33,7 @@ use crate::{
     discovery,
     model::{Meta, objects, or_default},
     pagination,
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
 };
 
 // Pod, Service and PVC events only trigger a recount. The recount lists from the API server, so it
@@ -41,7 +41,7 @@ use crate::{
 context!(Context reads quotas; events pods, services, claims);
 
 /// Interval between periodic recounts.
-const RESYNC: Duration = Duration::from_secs(300);
+const RESYNC_PERIOD: Duration = Duration::from_secs(300);
 /// Delay between a charge and the recount that verifies it.
 const RECOUNT_DELAY: Duration = Duration::from_secs(30);
 /// The cooldown after a recount, as a multiple of the time that the recount took. Recounts are
@@ -49,7 +49,7 @@ const RECOUNT_DELAY: Duration = Duration::from_secs(30);
 const COOLDOWN_FACTOR: u32 = 20;
 /// Group and plural of the resources that have their own quota names, such as `requests.cpu` for
 /// pods.
-const NAMED: [(&str, &str); 4] = [
+const SPECIALLY_NAMED_RESOURCES: [(&str, &str); 4] = [
     ("", "pods"),
     ("", "services"),
     ("", "persistentvolumeclaims"),
@@ -90,18 +90,20 @@ type Cooldowns = Arc<Mutex<HashMap<ObjectKey, Instant>>>;
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("resource_quota");
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.quotas.on_change(move |change| match &change.new {
-        Some(quota) if quota.spec.hard != quota.status.hard => add.add(change.key.clone()),
-        Some(_) => add.add_after(change.key.clone(), RECOUNT_DELAY),
+        Some(quota) if quota.spec.hard != quota.status.hard => {
+            handler_queue.add(change.key.clone())
+        }
+        Some(_) => handler_queue.add_after(change.key.clone(), RECOUNT_DELAY),
         None => {}
     });
     enqueue_on_released_usage(context, &queue);
     let context = Arc::clone(context);
-    let memory = Cooldowns::default();
+    let cooldowns = Cooldowns::default();
     Box::pin(async move {
         run::run(queue, "resource_quota", cancel, move |key| {
-            reconcile(Arc::clone(&context), Arc::clone(&memory), key)
+            reconcile(Arc::clone(&context), Arc::clone(&cooldowns), key)
         })
         .await;
     })
@@ -110,26 +112,30 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 /// Enqueues the quotas that count a deleted or shrunk object, because admission never releases
 /// usage.
 fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
-    let all = Arc::downgrade(context);
+    let handler_context = Arc::downgrade(context);
     let queue = Arc::clone(queue);
-    let give_back = Arc::new(move |kind: &ResourceKey, namespace: &str, after: Duration| {
-        let Some(context) = all.upgrade() else { return };
+    let enqueue_quotas = Arc::new(move |kind: &ResourceKey, namespace: &str, delay: Duration| {
+        let Some(context) = handler_context.upgrade() else { return };
         let name = (kind.group.to_owned(), kind.plural.to_owned());
         let quotas = context.quotas.in_namespace(namespace);
-        let concerned = quotas
-            .iter()
-            .filter(|quota| counted(&List::parse(quota.spec.hard.as_ref())).contains(&name));
-        concerned.for_each(|quota| queue.add_after(quota.metadata.key(), after));
+        let affected = quotas.iter().filter(|quota| {
+            counted_resources(&List::parse(quota.spec.hard.as_ref())).contains(&name)
+        });
+        affected.for_each(|quota| queue.add_after(quota.metadata.key(), delay));
     });
-    let [of_any, of_pods, of_services] = [(); 3].map(|()| Arc::clone(&give_back));
-    context.deletions.listen(move |kind, object| of_any(kind, &object.namespace, Duration::ZERO));
+    let [on_deletion, on_pod, on_service] = [(); 3].map(|()| Arc::clone(&enqueue_quotas));
+    context
+        .deletions
+        .listen(move |kind, object| on_deletion(kind, &object.namespace, Duration::ZERO));
     context.pods.on_change(move |change| match (&change.old, &change.new) {
-        (old, Some(new)) if new.has_ended() && !old.as_ref().is_some_and(|old| old.has_ended()) => {
-            of_pods(&PODS, &change.key.namespace, Duration::ZERO);
+        (old, Some(new))
+            if new.is_terminal() && !old.as_ref().is_some_and(|old| old.is_terminal()) =>
+        {
+            on_pod(&PODS, &change.key.namespace, Duration::ZERO);
         }
         // A downsized pod is charged at its old size until the kubelet has applied the resize.
         (Some(old), Some(new)) if old.metadata.generation != new.metadata.generation => {
-            of_pods(&PODS, &change.key.namespace, RECOUNT_DELAY);
+            on_pod(&PODS, &change.key.namespace, RECOUNT_DELAY);
         }
         _ => {}
     });
@@ -140,7 +146,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
             .zip(change.new.as_ref())
             .is_some_and(|(old, new)| old.spec != new.spec)
         {
-            of_services(&SERVICES, &change.key.namespace, Duration::ZERO);
+            on_service(&SERVICES, &change.key.namespace, Duration::ZERO);
         }
     });
     context.claims.on_change(move |change| {
@@ -150,37 +156,37 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
             .zip(change.new.as_ref())
             .is_some_and(|(old, new)| old.spec != new.spec || old.status != new.status)
         {
-            give_back(&PERSISTENT_VOLUME_CLAIMS, &change.key.namespace, Duration::ZERO);
+            enqueue_quotas(&PERSISTENT_VOLUME_CLAIMS, &change.key.namespace, Duration::ZERO);
         }
     });
 }
 
-async fn reconcile(context: Arc<Context>, memory: Cooldowns, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, cooldowns: Cooldowns, key: ObjectKey) -> ReconcileResult {
     if context.quotas.get(&key.namespace, &key.name).is_none() {
-        memory.lock().remove(&key);
+        cooldowns.lock().remove(&key);
         return Ok(None);
     }
-    let began = Instant::now();
-    let rests = memory
+    let started_at = Instant::now();
+    let cooldown = cooldowns
         .lock()
         .get(&key)
-        .map(|until| until.duration_since(began))
-        .filter(|left| !left.is_zero());
-    if rests.is_some() {
-        return Ok(rests);
+        .map(|until| until.duration_since(started_at))
+        .filter(|remaining| !remaining.is_zero());
+    if cooldown.is_some() {
+        return Ok(cooldown);
     }
-    count(context.client(), &key).await?;
-    memory.lock().insert(key, Instant::now() + began.elapsed() * COOLDOWN_FACTOR);
-    Ok(Some(RESYNC))
+    recount(context.client(), &key).await?;
+    cooldowns.lock().insert(key, Instant::now() + started_at.elapsed() * COOLDOWN_FACTOR);
+    Ok(Some(RESYNC_PERIOD))
 }
 
-async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
+async fn recount(client: &Client, key: &ObjectKey) -> Result<(), Error> {
     let mut quota: Value = match client.get(RESOURCE_QUOTAS, &key.namespace, &key.name).await {
         Err(error) if error.is_not_found() => return Ok(()),
-        found => found?,
+        result => result?,
     };
     let hard = List::parse(quota.pointer("/spec/hard"));
-    let counted = counted(&hard);
+    let counted = counted_resources(&hard);
     let mut total = List::default();
     for (group, plural) in &counted {
         let mut evaluator = Evaluator::new(group, plural);
@@ -192,7 +198,7 @@ async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
         let now = Timestamp::now();
         let charge =
             |object: &Value| total.add_all(&quota::object_usage(evaluator, object, &quota, now));
-        each_object(client, group, plural, &key.namespace, charge).await?;
+        for_each_object(client, group, plural, &key.namespace, charge).await?;
     }
     let measured = |name: &str| {
         counted.iter().any(|(group, plural)| Evaluator::new(group, plural).measures(name))
@@ -206,12 +212,12 @@ async fn count(client: &Client, key: &ObjectKey) -> Result<(), Error> {
 
 /// Loads the objects that determine which ResourceClaims are already charged as extended resources.
 async fn extended_resources(client: &Client, namespace: &str) -> Result<ExtendedResources, Error> {
-    let all = ListParams::default();
-    let classes = client.list::<Value>(DEVICE_CLASSES, "", &all).await?;
-    let claims = client.list::<Value>(RESOURCE_CLAIMS, namespace, &all).await?;
-    let are_made = claims.items.iter().any(|claim| quota::made_for(claim).is_some());
-    let pods = if are_made {
-        client.list::<Value>(PODS, namespace, &all).await?.items
+    let params = ListParams::default();
+    let classes = client.list::<Value>(DEVICE_CLASSES, "", &params).await?;
+    let claims = client.list::<Value>(RESOURCE_CLAIMS, namespace, &params).await?;
+    let has_generated = claims.items.iter().any(|claim| quota::made_for(claim).is_some());
+    let pods = if has_generated {
+        client.list::<Value>(PODS, namespace, &params).await?.items
     } else {
         Vec::new()
     };
@@ -219,48 +225,48 @@ async fn extended_resources(client: &Client, namespace: &str) -> Result<Extended
 }
 
 /// The resources, as group and plural, whose objects count towards these hard limits.
-fn counted(hard: &List) -> BTreeSet<(String, String)> {
-    let mut found = BTreeSet::new();
+fn counted_resources(hard: &List) -> BTreeSet<(String, String)> {
+    let mut resources = BTreeSet::new();
     for name in hard.0.keys() {
-        for (group, plural) in NAMED {
+        for (group, plural) in SPECIALLY_NAMED_RESOURCES {
             if Evaluator::new(group, plural).measures(name) {
-                found.insert((group.to_owned(), plural.to_owned()));
+                resources.insert((group.to_owned(), plural.to_owned()));
             }
         }
         let path = name.strip_prefix("count/").unwrap_or(name);
         let (plural, group) = path.split_once('.').unwrap_or((path, ""));
         if Evaluator::new(group, plural).measures(name) {
-            found.insert((group.to_owned(), plural.to_owned()));
+            resources.insert((group.to_owned(), plural.to_owned()));
         }
     }
-    found
+    resources
 }
 
 /// Visits each object in a namespace, page by page. A resource that is not served counts as empty.
-async fn each_object(
+async fn for_each_object(
     client: &Client,
     group: &str,
     plural: &str,
     namespace: &str,
-    mut look: impl FnMut(&Value) + Send,
+    mut visit: impl FnMut(&Value) + Send,
 ) -> Result<(), Error> {
-    let Some(resource) = resource(client, group, plural).await? else { return Ok(()) };
+    let Some(resource) = resolve_resource(client, group, plural).await? else { return Ok(()) };
     run::ignore_not_found(
-        pagination::each(client, resource, namespace, "", |object: Value| look(&object)).await,
+        pagination::for_each(client, resource, namespace, "", |object: Value| visit(&object)).await,
     )
 }
 
 /// Resolves a resource from the built-in registry, falling back to discovery.
-async fn resource(
+async fn resolve_resource(
     client: &Client,
     group: &str,
     plural: &str,
 ) -> Result<Option<ResourceKey>, Error> {
-    let known = registry::all()
+    let built_in = registry::all()
         .iter()
         .find(|resource| resource.key.group == group && resource.key.plural == plural);
-    match known {
-        Some(known) => Ok(Some(known.key)),
+    match built_in {
+        Some(built_in) => Ok(Some(built_in.key)),
         None => discovery::find(client, group, |key| key.plural == plural).await,
     }
 }
@@ -296,7 +302,7 @@ mod tests {
     }
 
     /// Deletes a pod and a ConfigMap once they are counted.
-    fn tidy(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+    fn delete_objects(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
         Box::pin(async move {
             let is_counted = || {
@@ -304,28 +310,38 @@ mod tests {
             };
             run::wait_for_cache(is_counted).await;
             for key in [PODS, CONFIG_MAPS] {
-                let gone = context.client().delete(key, "n", "a", &DeleteOptions::default()).await;
-                assert!(gone.is_ok(), "{gone:?}");
+                let deleted =
+                    context.client().delete(key, "n", "a", &DeleteOptions::default()).await;
+                assert!(deleted.is_ok(), "{deleted:?}");
             }
         })
     }
 
     #[tokio::test(start_paused = true)]
     async fn deletion_releases_usage_immediately() {
-        let began = Instant::now();
-        let is_free = |quota: &Value| {
+        let started_at = Instant::now();
+        let is_released = |quota: &Value| {
             let used = &quota["status"]["used"];
             used["pods"] == "0" && used["count/configmaps"] == "0"
         };
         let objects = [quota(), object("Pod"), object("ConfigMap")];
         let quotas = ("v1/resourcequotas", "n/q");
-        testing::work_until_changed(&[collect_garbage, start, tidy], objects, [], quotas, is_free)
-            .await;
-        assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
+        testing::run_until_object_matches(
+            &[collect_garbage, start, delete_objects],
+            objects,
+            [],
+            quotas,
+            is_released,
+        )
+        .await;
+        assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
     }
 
     /// Changes a LoadBalancer Service to ClusterIP once it is counted.
-    fn withdraw(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'static, ()> {
+    fn change_to_cluster_ip(
+        context: &Arc<Context>,
+        _: CancellationToken,
+    ) -> BoxFuture<'static, ()> {
         let context = Arc::clone(context);
         Box::pin(async move {
             run::wait_for_cache(|| {
@@ -342,26 +358,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn changing_service_type_releases_load_balancer_usage_immediately() {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut quota = quota();
         let mut service = object("Service");
         quota["spec"]["hard"] = json!({"services.loadbalancers": "1"});
         service["spec"] = json!({"type": "LoadBalancer"});
-        let is_free = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";
-        testing::work_until_changed(
-            &[start, withdraw],
+        let is_released = |quota: &Value| quota["status"]["used"]["services.loadbalancers"] == "0";
+        testing::run_until_object_matches(
+            &[start, change_to_cluster_ip],
             [quota, service],
             [],
             ("v1/resourcequotas", "n/q"),
-            is_free,
+            is_released,
         )
         .await;
-        assert!(began.elapsed() < RECOUNT_DELAY, "{:?}", began.elapsed());
+        assert!(started_at.elapsed() < RECOUNT_DELAY, "{:?}", started_at.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
     async fn idle_quota_is_not_recounted_before_resync() {
-        let read = testing::requests_within(
+        let read = testing::count_requests(
             &[start],
             [quota()],
             [],
@@ -377,7 +393,7 @@ mod tests {
         let mut quota = quota();
         quota["spec"]["hard"] = json!({"count/olds.example.com": "1"});
         let versions = json!([{"version": "v1"}, {"version": "v1alpha1"}]);
-        let documents = [
+        let responses = [
             (
                 "/apis/example.com",
                 json!({
@@ -397,10 +413,10 @@ mod tests {
             ),
         ];
         let is_counted = |quota: &Value| quota["status"]["used"]["count/olds.example.com"] == "1";
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             [quota],
-            documents,
+            responses,
             ("v1/resourcequotas", "n/q"),
             is_counted,
         )
@@ -418,11 +434,11 @@ mod tests {
             "count/pods": "6",
             "nothing": "7",
         });
-        let found = counted(&List::parse(Some(&hard)));
-        let found: Vec<String> =
-            found.iter().map(|(group, plural)| format!("{group}/{plural}")).collect();
+        let actual = counted_resources(&List::parse(Some(&hard)));
+        let actual: Vec<String> =
+            actual.iter().map(|(group, plural)| format!("{group}/{plural}")).collect();
         assert_eq!(
-            found,
+            actual,
             ["/persistentvolumeclaims", "/pods", "/secrets", "/services", "apps/deployments"]
         );
     }

@@ -49,7 +49,7 @@ impl ControllerRevision {
 }
 
 /// Encodes a template as a revision's `data`.
-fn data(template: &Value) -> Value {
+fn revision_data(template: &Value) -> Value {
     let mut template = template.clone();
     template["$patch"] = json!("replace");
     json!({ "spec": { "template": template } })
@@ -57,17 +57,17 @@ fn data(template: &Value) -> Value {
 
 /// Compares revision data, treating null as absent: older API servers write null for unset
 /// timestamps.
-fn is_same(one: &Value, other: &Value) -> bool {
-    match (one, other) {
+fn data_equal(left: &Value, right: &Value) -> bool {
+    match (left, right) {
         (Value::Object(fields), Value::Object(others)) => {
-            fields.iter().all(|(name, value)| is_same(value, &other[name.as_str()]))
+            fields.iter().all(|(name, value)| data_equal(value, &right[name.as_str()]))
                 && others.iter().all(|(name, value)| value.is_null() || fields.contains_key(name))
         }
         (Value::Array(items), Value::Array(others)) => {
             items.len() == others.len()
-                && items.iter().zip(others).all(|(one, other)| is_same(one, other))
+                && items.iter().zip(others).all(|(left, right)| data_equal(left, right))
         }
-        _ => one == other,
+        _ => left == right,
     }
 }
 
@@ -86,25 +86,25 @@ fn hash(data: &Value, collisions: i64) -> String {
 
 /// How to update the history for a template.
 #[derive(Clone, Debug, PartialEq)]
-enum Choice {
+enum RevisionAction {
     /// The newest revision matches.
     Keep(Arc<ControllerRevision>),
     /// An older revision matches, and gets this new number.
-    Raise(Arc<ControllerRevision>, i64),
+    Renumber(Arc<ControllerRevision>, i64),
     /// No revision matches, so one is created with this number.
-    Make(i64),
+    Create(i64),
 }
 
 /// `revisions` must be sorted by number.
-fn choose(revisions: &[Arc<ControllerRevision>], data: &Value) -> Choice {
-    let Some(newest) = revisions.last() else { return Choice::Make(1) };
+fn choose_action(revisions: &[Arc<ControllerRevision>], data: &Value) -> RevisionAction {
+    let Some(newest) = revisions.last() else { return RevisionAction::Create(1) };
     let next = newest.revision + 1;
-    match revisions.iter().rfind(|revision| is_same(&revision.data, data)) {
-        Some(found) if found.metadata.name == newest.metadata.name => {
-            Choice::Keep(Arc::clone(found))
+    match revisions.iter().rfind(|revision| data_equal(&revision.data, data)) {
+        Some(existing) if existing.metadata.name == newest.metadata.name => {
+            RevisionAction::Keep(Arc::clone(existing))
         }
-        Some(found) => Choice::Raise(Arc::clone(found), next),
-        None => Choice::Make(next),
+        Some(existing) => RevisionAction::Renumber(Arc::clone(existing), next),
+        None => RevisionAction::Create(next),
     }
 }
 
@@ -113,15 +113,15 @@ pub struct History {
     /// The revision of the current template.
     pub update: Arc<ControllerRevision>,
     /// All revisions, oldest first.
-    pub all: Vec<Arc<ControllerRevision>>,
+    pub revisions: Vec<Arc<ControllerRevision>>,
     /// The number of hash collisions, for `status.collisionCount`.
     pub collisions: i64,
 }
 
 impl History {
     /// Finds a revision by name.
-    pub fn named(&self, name: &str) -> Option<&Arc<ControllerRevision>> {
-        self.all.iter().find(|revision| revision.metadata.name == name)
+    pub fn find(&self, name: &str) -> Option<&Arc<ControllerRevision>> {
+        self.revisions.iter().find(|revision| revision.metadata.name == name)
     }
 }
 
@@ -136,56 +136,69 @@ pub async fn sync(
     collisions: i64,
     hash_label: &str,
 ) -> Result<Option<History>, Error> {
-    let near = indexers::near(cache, owner.meta);
-    let claim = pod_control::claim(owner.meta, near, |one: &ControllerRevision| {
-        selector.matches(&one.metadata.labels)
+    let candidates = indexers::owned_and_orphaned(cache, owner.meta);
+    let claim = pod_control::claim(owner.meta, candidates, |candidate: &ControllerRevision| {
+        selector.matches(&candidate.metadata.labels)
     });
-    let mut all =
+    let mut revisions =
         pod_control::adopt_and_release(context, owner, CONTROLLER_REVISIONS, claim, &[]).await?;
-    all.sort_by_key(|one| {
-        (one.revision, one.metadata.creation_timestamp, one.metadata.name.clone())
+    revisions.sort_by_key(|candidate| {
+        (candidate.revision, candidate.metadata.creation_timestamp, candidate.metadata.name.clone())
     });
-    let data = data(template);
+    let data = revision_data(template);
     let namespace = &owner.meta.namespace;
-    let (update, collisions) = match choose(&all, &data) {
-        Choice::Keep(revision) => (revision, collisions),
-        Choice::Raise(revision, number) => {
+    let (update, collisions) = match choose_action(&revisions, &data) {
+        RevisionAction::Keep(revision) => (revision, collisions),
+        RevisionAction::Renumber(revision, revision_number) => {
             let name = &revision.metadata.name;
-            let patch = Patch::Merge(
-                json!({ "metadata": { "uid": revision.metadata.uid }, "revision": number }),
-            );
-            let raised =
+            let patch = Patch::Merge(json!({
+                "metadata": { "uid": revision.metadata.uid },
+                "revision": revision_number,
+            }));
+            let renumbered =
                 context.client().patch(CONTROLLER_REVISIONS, namespace, name, None, patch).await?;
-            wait_for_cache(|| cache.get(namespace, name).is_none_or(|one| one.revision == number))
-                .await;
-            all.retain(|one| one.metadata.name != *name);
-            let raised = Arc::new(raised);
-            all.push(Arc::clone(&raised));
-            (raised, collisions)
+            wait_for_cache(|| {
+                cache
+                    .get(namespace, name)
+                    .is_none_or(|candidate| candidate.revision == revision_number)
+            })
+            .await;
+            revisions.retain(|candidate| candidate.metadata.name != *name);
+            let renumbered = Arc::new(renumbered);
+            revisions.push(Arc::clone(&renumbered));
+            (renumbered, collisions)
         }
-        Choice::Make(number) => {
+        RevisionAction::Create(revision_number) => {
             // Do not create a revision for a deleted owner, whose existing revision may just have
             // been orphaned. A duplicate revision would make a recreated owner replace every pod.
             if !owner.is_live(context).await? {
                 return Ok(None);
             }
-            let (made, collisions) =
-                make(context, cache, owner, template, &data, number, collisions, hash_label)
-                    .await?;
-            all.push(Arc::clone(&made));
-            (made, collisions)
+            let (created, collisions) = create_revision(
+                context,
+                cache,
+                owner,
+                template,
+                &data,
+                revision_number,
+                collisions,
+                hash_label,
+            )
+            .await?;
+            revisions.push(Arc::clone(&created));
+            (created, collisions)
         }
     };
-    Ok(Some(History { update, all, collisions }))
+    Ok(Some(History { update, revisions, collisions }))
 }
 
-async fn make(
+async fn create_revision(
     context: &BaseContext,
     cache: &SharedInformer<ControllerRevision>,
     owner: Owner<'_>,
     template: &Value,
     data: &Value,
-    number: i64,
+    revision_number: i64,
     mut collisions: i64,
     hash_label: &str,
 ) -> Result<(Arc<ControllerRevision>, i64), Error> {
@@ -206,27 +219,27 @@ async fn make(
                 "ownerReferences": [owner.controller()],
             },
             "data": data,
-            "revision": number,
+            "revision": revision_number,
         });
         match context
             .client()
             .create::<ControllerRevision>(CONTROLLER_REVISIONS, &meta.namespace, &body)
             .await
         {
-            Ok(made) => {
+            Ok(created) => {
                 wait_for_cache(|| cache.get(&meta.namespace, &name).is_some()).await;
-                return Ok((Arc::new(made), collisions));
+                return Ok((Arc::new(created), collisions));
             }
             Err(error) if error.is_already_exists() => {
-                let found: ControllerRevision =
+                let existing: ControllerRevision =
                     context.client().get(CONTROLLER_REVISIONS, &meta.namespace, &name).await?;
                 // A matching orphaned revision was left behind, with its pods, by an earlier owner
                 // of the same name. Reuse it: a later sync adopts it once it is in the cache.
-                let is_free = found.metadata.controller().is_none();
-                if (is_free || found.metadata.is_controlled_by(&meta.uid))
-                    && is_same(&found.data, data)
+                let is_orphan = existing.metadata.controller().is_none();
+                if (is_orphan || existing.metadata.is_controlled_by(&meta.uid))
+                    && data_equal(&existing.data, data)
                 {
-                    return Ok((Arc::new(found), collisions));
+                    return Ok((Arc::new(existing), collisions));
                 }
                 collisions += 1;
             }
@@ -235,26 +248,27 @@ async fn make(
     }
 }
 
-/// The oldest unused revisions in excess of the history limit `kept`.
+/// The oldest unused revisions in excess of `limit`, the history limit.
 fn surplus(
-    all: &[Arc<ControllerRevision>],
-    live: impl Fn(&ControllerRevision) -> bool,
-    kept: i64,
+    revisions: &[Arc<ControllerRevision>],
+    is_in_use: impl Fn(&ControllerRevision) -> bool,
+    limit: i64,
 ) -> Vec<Arc<ControllerRevision>> {
-    let Ok(kept) = usize::try_from(kept) else { return Vec::new() };
-    let unused: Vec<_> = all.iter().filter(|revision| !live(revision)).cloned().collect();
-    let count = unused.len().saturating_sub(kept);
+    let Ok(limit) = usize::try_from(limit) else { return Vec::new() };
+    let unused: Vec<_> =
+        revisions.iter().filter(|revision| !is_in_use(revision)).cloned().collect();
+    let count = unused.len().saturating_sub(limit);
     unused.into_iter().take(count).collect()
 }
 
-/// Deletes the unused revisions in excess of the history limit `kept`.
+/// Deletes the unused revisions in excess of `limit`, the history limit.
 pub async fn truncate(
     context: &BaseContext,
     history: &History,
-    live: impl Fn(&ControllerRevision) -> bool,
-    kept: i64,
+    is_in_use: impl Fn(&ControllerRevision) -> bool,
+    limit: i64,
 ) -> Result<(), Error> {
-    for revision in surplus(&history.all, live, kept) {
+    for revision in surplus(&history.revisions, is_in_use, limit) {
         let meta = &revision.metadata;
         let options = DeleteOptions::with_uid(&meta.uid);
         ignore_not_found(
@@ -271,50 +285,59 @@ pub async fn truncate(
 mod tests {
     use super::*;
 
-    fn revision(name: &str, number: i64, image: &str) -> Arc<ControllerRevision> {
+    fn revision(name: &str, revision_number: i64, image: &str) -> Arc<ControllerRevision> {
         Arc::new(ControllerRevision {
             metadata: Meta { name: name.into(), ..Meta::default() },
-            data: data(&json!({ "spec": { "image": image } })),
-            revision: number,
+            data: revision_data(&json!({ "spec": { "image": image } })),
+            revision: revision_number,
         })
     }
 
     #[test]
     fn rolled_back_template_gets_highest_revision_number() {
-        let all = [revision("a", 1, "one"), revision("b", 2, "two")];
-        assert_eq!(choose(&[], &all[0].data), Choice::Make(1));
-        assert_eq!(choose(&all, &all[1].data), Choice::Keep(Arc::clone(&all[1])));
-        assert_eq!(choose(&all, &all[0].data), Choice::Raise(Arc::clone(&all[0]), 3));
-        assert_eq!(choose(&all, &data(&json!({}))), Choice::Make(3));
-        let mut foreign = (*all[1]).clone();
-        foreign.data["spec"]["template"]["metadata"] = json!({ "creationTimestamp": null });
-        let mut wanted = all[1].data.clone();
-        wanted["spec"]["template"]["metadata"] = json!({});
-        let foreign = Arc::new(foreign);
-        let mut labelled = wanted.clone();
-        labelled["spec"]["template"]["metadata"]["labels"] = json!({ "a": "b" });
-        assert_eq!(choose(&[Arc::clone(&foreign)], &labelled), Choice::Make(3));
+        let revisions = [revision("a", 1, "one"), revision("b", 2, "two")];
+        assert_eq!(choose_action(&[], &revisions[0].data), RevisionAction::Create(1));
         assert_eq!(
-            choose(&[Arc::clone(&foreign)], &wanted),
-            Choice::Keep(foreign),
+            choose_action(&revisions, &revisions[1].data),
+            RevisionAction::Keep(Arc::clone(&revisions[1]))
+        );
+        assert_eq!(
+            choose_action(&revisions, &revisions[0].data),
+            RevisionAction::Renumber(Arc::clone(&revisions[0]), 3)
+        );
+        assert_eq!(
+            choose_action(&revisions, &revision_data(&json!({}))),
+            RevisionAction::Create(3)
+        );
+        let mut foreign = (*revisions[1]).clone();
+        foreign.data["spec"]["template"]["metadata"] = json!({ "creationTimestamp": null });
+        let mut expected = revisions[1].data.clone();
+        expected["spec"]["template"]["metadata"] = json!({});
+        let foreign = Arc::new(foreign);
+        let mut labelled = expected.clone();
+        labelled["spec"]["template"]["metadata"]["labels"] = json!({ "a": "b" });
+        assert_eq!(choose_action(&[Arc::clone(&foreign)], &labelled), RevisionAction::Create(3));
+        assert_eq!(
+            choose_action(&[Arc::clone(&foreign)], &expected),
+            RevisionAction::Keep(foreign),
             "no new rollout starts"
         );
-        assert_eq!(all[0].template(), json!({ "spec": { "image": "one" } }));
+        assert_eq!(revisions[0].template(), json!({ "spec": { "image": "one" } }));
     }
 
     #[test]
     fn oldest_unused_revisions_are_deleted_first() {
-        let all = [
+        let revisions = [
             revision("a", 1, "1"),
             revision("b", 2, "2"),
             revision("c", 3, "3"),
             revision("d", 4, "4"),
         ];
-        let live = |one: &ControllerRevision| ["a", "d"].contains(&one.metadata.name.as_str());
+        let live = |entry: &ControllerRevision| ["a", "d"].contains(&entry.metadata.name.as_str());
         let names = |kept| {
-            surplus(&all, live, kept)
+            surplus(&revisions, live, kept)
                 .iter()
-                .map(|one| one.metadata.name.clone())
+                .map(|entry| entry.metadata.name.clone())
                 .collect::<Vec<_>>()
         };
         assert_eq!(names(1), ["b"]);
@@ -342,11 +365,11 @@ mod tests {
             .expect("a kind")
             .clean(&mut set)
             .expect("a set");
-        let kept = data(&set["spec"]["template"]);
+        let kept = revision_data(&set["spec"]["template"]);
         let name = format!("web-{}", hash(&kept, 0));
         let path: &'static str =
             format!("/apis/apps/v1/namespaces/n/controllerrevisions/{name}").leak();
-        let taken = json!({
+        let already_exists = json!({
             "kind": "Status",
             "status": "Failure",
             "reason": "AlreadyExists",
@@ -354,23 +377,25 @@ mod tests {
             "code": 409,
         });
         let orphan = json!({"metadata": {"name": name}, "data": kept, "revision": 1});
-        let documents =
-            [("POST /apis/apps/v1/namespaces/n/controllerrevisions", taken), (path, orphan)];
-        let is_of_it = |pod: &Value| pod["metadata"]["labels"][REVISION_HASH] == name;
-        crate::testing::work_until_changed(
+        let responses = [
+            ("POST /apis/apps/v1/namespaces/n/controllerrevisions", already_exists),
+            (path, orphan),
+        ];
+        let has_revision_label = |pod: &Value| pod["metadata"]["labels"][REVISION_HASH] == name;
+        crate::testing::run_until_object_matches(
             &[crate::stateful_set::start],
             [set],
-            documents,
+            responses,
             ("v1/pods", "n/web-0"),
-            is_of_it,
+            has_revision_label,
         )
         .await;
     }
 
     #[test]
     fn a_collision_changes_the_hash() {
-        let data = data(&json!({}));
+        let data = revision_data(&json!({}));
         assert_ne!(hash(&data, 0), hash(&data, 1));
-        assert!(hash(&data, 0).bytes().all(|letter| HASH_ALPHABET.contains(&letter)));
+        assert!(hash(&data, 0).bytes().all(|byte| HASH_ALPHABET.contains(&byte)));
     }
 }

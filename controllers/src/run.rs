@@ -23,9 +23,9 @@ use crate::{
 const WORKERS: usize = 4;
 /// Timeout of one reconcile, after which it is retried. Exceeding it indicates a bug or an
 /// unresponsive API server.
-const DEADLINE: Duration = Duration::from_secs(60);
+const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 /// With fewer objects, each change is reconciled immediately.
-const BATCHED_FROM: u32 = 100;
+const BATCHING_THRESHOLD: u32 = 100;
 const BATCH_PERIOD_PER_OBJECT: Duration = Duration::from_micros(200);
 const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
 
@@ -37,13 +37,13 @@ pub type Queue = Arc<WorkQueue<ObjectKey>>;
 pub type Start<C> = fn(&Arc<C>, CancellationToken) -> BoxFuture<'static, ()>;
 
 /// The result of a reconcile. `Ok(Some(delay))` requeues the key after that delay.
-pub type Reconciled = Result<Option<Duration>, Error>;
+pub type ReconcileResult = Result<Option<Duration>, Error>;
 
 /// The shorter of two delays, where `None` means never.
-pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        (one, other) => one.or(other),
+pub fn min_delay(first: Option<Duration>, second: Option<Duration>) -> Option<Duration> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        (first, second) => first.or(second),
     }
 }
 
@@ -51,7 +51,7 @@ pub fn sooner(one: Option<Duration>, other: Option<Duration>) -> Option<Duration
 /// after each object's change would cost their square.
 pub fn batch_period(objects: usize) -> Duration {
     let objects = u32::try_from(objects).unwrap_or(u32::MAX);
-    if objects < BATCHED_FROM {
+    if objects < BATCHING_THRESHOLD {
         Duration::ZERO
     } else {
         BATCH_PERIOD_PER_OBJECT.saturating_mul(objects).min(BATCH_PERIOD_MAX)
@@ -66,21 +66,21 @@ pub fn ignore_not_found(result: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// Polls until `shown` confirms that the cache reflects a write. Gives up silently after five
-/// seconds.
-pub async fn wait_for_cache(shown: impl Fn() -> bool) {
-    let shown = async {
-        while !shown() {
+/// Polls until `is_reflected` confirms that the cache reflects a write. Gives up silently after
+/// five seconds.
+pub async fn wait_for_cache(is_reflected: impl Fn() -> bool) {
+    let poll = async {
+        while !is_reflected() {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    let _ = tokio::time::timeout(Duration::from_secs(5), shown).await;
+    let _ = tokio::time::timeout(Duration::from_secs(5), poll).await;
 }
 
 /// Queues each object that changes.
 pub fn enqueue_changed<T: Object + DeserializeOwned>(informer: &SharedInformer<T>, queue: &Queue) {
     let queue = Arc::clone(queue);
-    informer.on_version(move |object| queue.add(object.metadata().key()));
+    informer.on_old_and_new(move |object| queue.add(object.metadata().key()));
 }
 
 /// Enqueues the controlling owner of each changed object if the owner is of `kind`. For an orphan,
@@ -93,7 +93,7 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
 ) {
     let queue = Arc::clone(queue);
     let cache = Reflector::<T>::clone(informer);
-    informer.on_version(move |object| {
+    informer.on_old_and_new(move |object| {
         let meta = object.metadata();
         match meta.controller() {
             Some(owner) if owner.kind == kind => {
@@ -113,7 +113,7 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
 pub async fn run<F, Fut>(queue: Queue, name: &'static str, cancel: CancellationToken, reconcile: F)
 where
     F: Fn(ObjectKey) -> Fut + Clone + Send + Sync + 'static,
-    Fut: Future<Output = Reconciled> + Send + 'static,
+    Fut: Future<Output = ReconcileResult> + Send + 'static,
 {
     let worker = || {
         let queue = Arc::clone(&queue);
@@ -122,15 +122,15 @@ where
             loop {
                 let key = queue.next().await;
                 let work = std::panic::AssertUnwindSafe(tokio::time::timeout(
-                    DEADLINE,
+                    RECONCILE_TIMEOUT,
                     reconcile(key.clone()),
                 ))
                 .catch_unwind();
                 match work.await {
-                    Ok(Ok(Ok(again))) => {
+                    Ok(Ok(Ok(requeue_after))) => {
                         queue.forget(&key);
-                        if let Some(after) = again {
-                            queue.add_after(key.clone(), after);
+                        if let Some(delay) = requeue_after {
+                            queue.add_after(key.clone(), delay);
                         }
                     }
                     Ok(Ok(Err(error))) => {
@@ -186,7 +186,7 @@ pub fn controller<C: Send + Sync + 'static, Fut>(
     reconcile: fn(Arc<C>, ObjectKey) -> Fut,
 ) -> BoxFuture<'static, ()>
 where
-    Fut: Future<Output = Reconciled> + Send + 'static,
+    Fut: Future<Output = ReconcileResult> + Send + 'static,
 {
     let context = Arc::clone(context);
     let queue = Arc::clone(queue);

@@ -13,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     context::context,
     model::{Meta, objects},
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
 };
 
 context!(Context reads service_accounts, config_maps, namespaces);
 
-const ACCOUNT: &str = "default";
+const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 /// Name of the ConfigMap that holds the CA certificate in each namespace.
 pub const ROOT_CA: &str = "kube-root-ca.crt";
 /// The identity that writes that ConfigMap.
 pub(crate) const ROOT_CA_PUBLISHER: &str = "root-ca-cert-publisher";
-const KEY: &str = "ca.crt";
+const CA_KEY: &str = "ca.crt";
 
 /// A ConfigMap of which only the CA certificate is decoded.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -47,17 +47,17 @@ objects!(ConfigMap);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("serviceaccount");
     run::enqueue_changed(&context.namespaces, &queue);
-    let accounts = Arc::clone(&queue);
-    let maps = Arc::clone(&queue);
-    context.service_accounts.on_version(move |account| {
-        accounts.add(ObjectKey::new("", account.metadata.namespace.clone()))
+    let service_account_queue = Arc::clone(&queue);
+    let config_map_queue = Arc::clone(&queue);
+    context.service_accounts.on_old_and_new(move |service_account| {
+        service_account_queue.add(ObjectKey::new("", service_account.metadata.namespace.clone()))
     });
     let republish =
         enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
     tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));
-    context
-        .config_maps
-        .on_version(move |map| maps.add(ObjectKey::new("", map.metadata.namespace.clone())));
+    context.config_maps.on_old_and_new(move |config_map| {
+        config_map_queue.add(ObjectKey::new("", config_map.metadata.namespace.clone()))
+    });
     run::controller(context, &queue, "serviceaccount", cancel, reconcile)
 }
 
@@ -77,7 +77,7 @@ async fn enqueue_on_new_ca(context: Arc<Context>, mut published: Arc<String>, qu
     }
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let name = &key.name;
     let active = context
         .namespaces
@@ -88,17 +88,22 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     // Attempt both the ServiceAccount and the ConfigMap: if a quota rejects one, pods still need
     // the other.
-    let account = create_service_account(&context, name).await;
-    publish_root_ca(&context, name).await.and(account).map(|()| None)
+    let service_account = create_service_account(&context, name).await;
+    publish_root_ca(&context, name).await.and(service_account).map(|()| None)
 }
 
 async fn create_service_account(context: &Context, namespace: &str) -> Result<(), Error> {
-    if context.service_accounts.get(namespace, ACCOUNT).is_some() {
+    if context.service_accounts.get(namespace, DEFAULT_SERVICE_ACCOUNT).is_some() {
         return Ok(());
     }
-    let account =
-        json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": { "name": ACCOUNT } });
-    exists(context.client().create::<()>(SERVICE_ACCOUNTS, namespace, &account).await)
+    let service_account = json!({
+        "apiVersion": "v1",
+        "kind": "ServiceAccount",
+        "metadata": { "name": DEFAULT_SERVICE_ACCOUNT },
+    });
+    ignore_already_exists(
+        context.client().create::<()>(SERVICE_ACCOUNTS, namespace, &service_account).await,
+    )
 }
 
 async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
@@ -106,9 +111,9 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
     let root_ca = context.options.root_ca.recent();
     let certificate: &String = &root_ca;
     match context.config_maps.get(name, ROOT_CA) {
-        Some(found) if found.data.certificate == *certificate => {}
+        Some(existing) if existing.data.certificate == *certificate => {}
         Some(_) => {
-            let patch = Patch::Merge(json!({ "data": { KEY: certificate } }));
+            let patch = Patch::Merge(json!({ "data": { CA_KEY: certificate } }));
             client.patch::<()>(CONFIG_MAPS, name, ROOT_CA, None, patch).await?;
         }
         None => {
@@ -116,23 +121,23 @@ async fn publish_root_ca(context: &Context, name: &str) -> Result<(), Error> {
                                when using internal endpoints such as the internal service IP or \
                                kubernetes.default.svc. No other usage is guaranteed across \
                                distributions of Kubernetes clusters.";
-            let map = json!({
+            let config_map = json!({
                 "apiVersion": "v1",
                 "kind": "ConfigMap",
                 "metadata": {
                     "name": ROOT_CA,
                     "annotations": { "kubernetes.io/description": description },
                 },
-                "data": BTreeMap::from([(KEY, certificate)]),
+                "data": BTreeMap::from([(CA_KEY, certificate)]),
             });
-            exists(client.create::<()>(CONFIG_MAPS, name, &map).await)?;
+            ignore_already_exists(client.create::<()>(CONFIG_MAPS, name, &config_map).await)?;
         }
     }
     Ok(())
 }
 
 /// Treats AlreadyExists (a concurrent create) and a terminating namespace as success.
-fn exists(created: Result<(), Error>) -> Result<(), Error> {
+fn ignore_already_exists(created: Result<(), Error>) -> Result<(), Error> {
     match created {
         Err(error) if !error.is_already_exists() && !error.is_namespace_terminating() => Err(error),
         _ => Ok(()),
@@ -149,17 +154,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn root_ca_is_published_when_service_account_creation_is_forbidden() {
         let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "n"}});
-        let documents = [(
+        let responses = [(
             "/api/v1/namespaces/n/serviceaccounts",
             json!({"kind": "Status", "code": 403, "reason": "Forbidden"}),
         )];
-        let is_there = |map: &Value| !map.is_null();
-        testing::work_until_changed(
+        let is_created = |config_map: &Value| !config_map.is_null();
+        testing::run_until_object_matches(
             &[start],
             [namespace],
-            documents,
+            responses,
             ("v1/configmaps", "n/kube-root-ca.crt"),
-            is_there,
+            is_created,
         )
         .await;
     }

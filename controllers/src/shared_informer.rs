@@ -21,7 +21,7 @@ type Listener<T> = Box<dyn Fn(&Change<T>) + Send + Sync>;
 pub type MetaListener = Box<dyn Fn(Option<&Meta>, Option<&Meta>) + Send + Sync>;
 
 /// The state of an informer that has not started.
-struct Idle<T> {
+struct Unstarted<T> {
     prepared: Prepared<T>,
     listeners: Vec<Listener<T>>,
 }
@@ -30,9 +30,9 @@ struct Idle<T> {
 pub struct SharedInformer<T> {
     key: ResourceKey,
     /// Whether all objects of the kind are watched.
-    is_whole: bool,
+    is_unfiltered: bool,
     reflector: Reflector<T>,
-    idle: Mutex<Option<Idle<T>>>,
+    unstarted: Mutex<Option<Unstarted<T>>>,
 }
 
 impl<T> Deref for SharedInformer<T> {
@@ -45,32 +45,32 @@ impl<T> Deref for SharedInformer<T> {
 
 impl<T: Object + DeserializeOwned> SharedInformer<T> {
     /// An informer for the objects that `options` selects, with a cache indexed by `index`.
-    pub fn with(
+    pub fn new(
         client: &Client,
         key: ResourceKey,
         options: ReflectorOptions,
         index: Index<T>,
     ) -> Self {
-        let is_whole = options == ReflectorOptions::default();
+        let is_unfiltered = options == ReflectorOptions::default();
         let (reflector, prepared) = Reflector::prepare(client.clone(), key, options, index);
         Self {
             key,
-            is_whole,
+            is_unfiltered,
             reflector,
-            idle: Mutex::new(Some(Idle { prepared, listeners: Vec::new() })),
+            unstarted: Mutex::new(Some(Unstarted { prepared, listeners: Vec::new() })),
         }
     }
 
     /// Calls `listener` after each change; it must not block. Has no effect once the informer has
     /// started.
     pub fn on_change(&self, listener: impl Fn(&Change<T>) + Send + Sync + 'static) {
-        if let Some(idle) = self.idle.lock().as_mut() {
-            idle.listeners.push(Box::new(listener));
+        if let Some(unstarted) = self.unstarted.lock().as_mut() {
+            unstarted.listeners.push(Box::new(listener));
         }
     }
 
     /// Calls `listener` with the old and the new version of each changed object.
-    pub fn on_version(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
+    pub fn on_old_and_new(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
         self.on_change(move |change| {
             change.old.iter().chain(&change.new).for_each(|object| listener(object))
         });
@@ -98,7 +98,7 @@ impl<T: Object + DeserializeOwned> Events<T> {
 pub trait AnyInformer: Send + Sync {
     fn key(&self) -> ResourceKey;
     /// Whether all objects of the kind are watched.
-    fn is_whole(&self) -> bool;
+    fn is_unfiltered(&self) -> bool;
     /// Calls `listener` with the metadata of each changed object.
     fn on_meta(&self, listener: MetaListener);
     /// Starts to list and watch.
@@ -112,8 +112,8 @@ impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
         self.key
     }
 
-    fn is_whole(&self) -> bool {
-        self.is_whole
+    fn is_unfiltered(&self) -> bool {
+        self.is_unfiltered
     }
 
     fn on_meta(&self, listener: MetaListener) {
@@ -126,7 +126,7 @@ impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
     }
 
     fn start(&self, cancel: CancellationToken) {
-        if let Some(Idle { prepared, listeners }) = self.idle.lock().take() {
+        if let Some(Unstarted { prepared, listeners }) = self.unstarted.lock().take() {
             prepared.projecting(T::project).start(
                 move |change| listeners.iter().for_each(|listener| listener(change)),
                 cancel,

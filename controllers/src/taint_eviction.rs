@@ -20,85 +20,97 @@ use crate::{
     disruption_target,
     model::Pod,
     pod_control::reference,
-    run::{self, Reconciled, ignore_not_found},
-    taints::{Stay, stay},
+    run::{self, ReconcileResult, ignore_not_found},
+    taints::{TolerationTime, min_toleration_time},
 };
 
 context!(Context reads nodes, pods);
 
-/// A pod that awaits eviction, and when its toleration period started. The start is
-/// not taken from `timeAdded`: that timestamp may belong to a different taint, or predate a control
-/// plane outage during which no node could report its recovery.
+/// A pod that awaits eviction, and when its toleration period started. The start is not taken from
+/// `timeAdded`: that timestamp may belong to a different taint, or predate a control plane outage
+/// during which no node could report its recovery.
 struct PendingEviction {
     uid: String,
     started_at: Instant,
 }
 
-type Since = Arc<Mutex<HashMap<ObjectKey, PendingEviction>>>;
+type PendingEvictions = Arc<Mutex<HashMap<ObjectKey, PendingEviction>>>;
 
-/// The time left until a pod is evicted, given that it has already spent `passed` under these
+/// The time left until a pod is evicted, given that it has already spent `elapsed` under these
 /// taints. `None` if the pod tolerates them indefinitely.
-pub fn left(taints: &[Taint], tolerations: &[Toleration], passed: Duration) -> Option<Duration> {
-    match stay(taints, tolerations) {
-        Stay::Forever => None,
-        Stay::No => Some(Duration::ZERO),
-        Stay::For(time) => Some(time.unsigned_abs().saturating_sub(passed)),
+pub fn time_until_eviction(
+    taints: &[Taint],
+    tolerations: &[Toleration],
+    elapsed: Duration,
+) -> Option<Duration> {
+    match min_toleration_time(taints, tolerations) {
+        TolerationTime::Unlimited => None,
+        TolerationTime::Untolerated => Some(Duration::ZERO),
+        TolerationTime::Limited(time) => Some(time.unsigned_abs().saturating_sub(elapsed)),
     }
 }
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("taint_eviction");
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let placed = |pod: &Pod| !pod.spec.node_name.is_empty();
-        let fresh = change.new.as_ref().filter(|pod| placed(pod));
-        let same =
+        let is_scheduled = |pod: &Pod| !pod.spec.node_name.is_empty();
+        let scheduled = change.new.as_ref().filter(|pod| is_scheduled(pod));
+        let is_same =
             |old: &Pod, new: &Pod| old.metadata.uid == new.metadata.uid && old.spec == new.spec;
-        let known = change
+        let is_unchanged = change
             .old
             .as_deref()
             .zip(change.new.as_deref())
-            .is_some_and(|(old, new)| same(old, new));
-        match fresh {
-            Some(pod) if !known => add.add(pod.metadata.key()),
+            .is_some_and(|(old, new)| is_same(old, new));
+        match scheduled {
+            Some(pod) if !is_unchanged => handler_queue.add(pod.metadata.key()),
             Some(_) => {}
-            None => add.add(change.key.clone()),
+            None => handler_queue.add(change.key.clone()),
         }
     });
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
         let taints = |node: Option<&Arc<crate::node_lifecycle::Node>>| {
             let taints = node.into_iter().flat_map(|node| &node.spec.taints);
             taints.filter(|taint| taint.effect == NO_EXECUTE).cloned().collect::<Vec<_>>()
         };
         if taints(change.old.as_ref()) != taints(change.new.as_ref()) {
-            all.pods.on_node(&change.key.name).iter().for_each(|pod| add.add(pod.metadata.key()));
+            handler_context
+                .pods
+                .on_node(&change.key.name)
+                .iter()
+                .for_each(|pod| handler_queue.add(pod.metadata.key()));
         }
     });
     let context = Arc::clone(context);
-    let since = Since::default();
+    let pending = PendingEvictions::default();
     Box::pin(async move {
         run::run(queue, "taint_eviction", cancel, move |key| {
-            reconcile(Arc::clone(&context), Arc::clone(&since), key)
+            reconcile(Arc::clone(&context), Arc::clone(&pending), key)
         })
         .await;
     })
 }
 
-async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Reconciled {
+async fn reconcile(
+    context: Arc<Context>,
+    pending: PendingEvictions,
+    key: ObjectKey,
+) -> ReconcileResult {
     let Some(pod) =
-        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted())
+        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_terminating())
     else {
-        since.lock().remove(&key);
+        pending.lock().remove(&key);
         return Ok(None);
     };
     let Some(node) = context.nodes.get("", &pod.spec.node_name) else { return Ok(None) };
     let meta = &pod.metadata;
     let object = reference(meta, PODS);
-    let tell = |what: &str| {
-        let message = format!("{what} {}/{}", meta.namespace, meta.name);
+    let record_event = |action: &str| {
+        let message = format!("{action} {}/{}", meta.namespace, meta.name);
         context.recorder.by("taint-eviction-controller").event(
             &object,
             EventType::Normal,
@@ -106,26 +118,26 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             message,
         );
     };
-    let began = since
+    let started_at = pending
         .lock()
         .get(&key)
         .filter(|eviction| eviction.uid == meta.uid)
         .map(|eviction| eviction.started_at);
-    match left(
+    match time_until_eviction(
         &node.spec.taints,
         &pod.spec.tolerations,
-        began.map_or(Duration::ZERO, |at| at.elapsed()),
+        started_at.map_or(Duration::ZERO, |at| at.elapsed()),
     ) {
         None => {
-            since.lock().remove(&key);
+            pending.lock().remove(&key);
             // Report a cancellation only if an eviction was pending.
-            if began.is_some() {
-                tell("Cancelling deletion of Pod");
+            if started_at.is_some() {
+                record_event("Cancelling deletion of Pod");
             }
             Ok(None)
         }
-        Some(left) if left.is_zero() => {
-            tell("Marking for deletion Pod");
+        Some(remaining) if remaining.is_zero() => {
+            record_event("Marking for deletion Pod");
             let message = "Taint manager: deleting due to NoExecute taint";
             disruption_target::mark(&context, &pod, "DeletionByTaintManager", message).await?;
             ignore_not_found(
@@ -136,15 +148,15 @@ async fn reconcile(context: Arc<Context>, since: Since, key: ObjectKey) -> Recon
             )?;
             Ok(None)
         }
-        Some(left) => {
-            since.lock().insert(
+        Some(remaining) => {
+            pending.lock().insert(
                 key,
                 PendingEviction {
                     uid: meta.uid.clone(),
-                    started_at: began.unwrap_or_else(Instant::now),
+                    started_at: started_at.unwrap_or_else(Instant::now),
                 },
             );
-            Ok(Some(left))
+            Ok(Some(remaining))
         }
     }
 }
@@ -162,11 +174,11 @@ mod tests {
         let timed =
             [Toleration { toleration_seconds: Some(300), ..Toleration::exists("k", NO_EXECUTE) }];
         let taints = [Taint::new("k", NO_EXECUTE)];
-        assert_eq!(left(&taints, &[], after(0)), Some(Duration::ZERO));
-        assert_eq!(left(&taints, &timed, after(50)), Some(after(250)));
-        assert_eq!(left(&taints, &timed, after(301)), Some(Duration::ZERO));
-        assert_eq!(left(&taints, &[Toleration::exists("", "")], after(50)), None);
-        assert_eq!(left(&[], &[], after(50)), None);
+        assert_eq!(time_until_eviction(&taints, &[], after(0)), Some(Duration::ZERO));
+        assert_eq!(time_until_eviction(&taints, &timed, after(50)), Some(after(250)));
+        assert_eq!(time_until_eviction(&taints, &timed, after(301)), Some(Duration::ZERO));
+        assert_eq!(time_until_eviction(&taints, &[Toleration::exists("", "")], after(50)), None);
+        assert_eq!(time_until_eviction(&[], &[], after(50)), None);
     }
 
     fn node(taint: &Value) -> Value {
@@ -195,7 +207,7 @@ mod tests {
     }
 
     async fn is_deleted_within(objects: Vec<Value>, seconds: u64) -> bool {
-        testing::requests_within(
+        testing::count_requests(
             &[start],
             objects,
             [],
@@ -216,7 +228,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn maximum_toleration_seconds_does_not_block_other_evictions() {
         let mut objects = vec![node(&json!({"key": "k", "effect": NO_EXECUTE})), pod("p", 1)];
-        objects.extend((0..8).map(|number| pod(&format!("patient-{number}"), i64::MAX)));
+        objects.extend((0..8).map(|index| pod(&format!("patient-{index}"), i64::MAX)));
         assert!(is_deleted_within(objects, 5).await);
     }
 }

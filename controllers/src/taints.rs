@@ -5,37 +5,37 @@ use kontiki_api::taint::{NO_EXECUTE, Taint, Toleration};
 
 /// How long a pod may remain on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stay {
+pub enum TolerationTime {
     /// Never evicted.
-    Forever,
+    Unlimited,
     /// Evicted immediately.
-    No,
+    Untolerated,
     /// Evicted after this time.
-    For(SignedDuration),
+    Limited(SignedDuration),
 }
 
 /// The shortest time for which a pod tolerates any of the `NoExecute` taints. For each taint, the
 /// first matching toleration applies.
-pub fn stay(taints: &[Taint], tolerations: &[Toleration]) -> Stay {
-    let driving: Vec<_> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
-    if driving.is_empty() {
-        return Stay::Forever;
+pub fn min_toleration_time(taints: &[Taint], tolerations: &[Toleration]) -> TolerationTime {
+    let evicting: Vec<_> = taints.iter().filter(|taint| taint.effect == NO_EXECUTE).collect();
+    if evicting.is_empty() {
+        return TolerationTime::Unlimited;
     }
     let mut shortest = None;
-    for taint in driving {
-        let Some(tolerating) = tolerations.iter().find(|toleration| toleration.tolerates(taint))
+    for taint in evicting {
+        let Some(matching) = tolerations.iter().find(|toleration| toleration.tolerates(taint))
         else {
-            return Stay::No;
+            return TolerationTime::Untolerated;
         };
-        match tolerating.toleration_seconds {
+        match matching.toleration_seconds {
             None => {}
-            Some(seconds) if seconds <= 0 => return Stay::No,
-            Some(seconds) => {
-                shortest = Some(shortest.map_or(seconds, |least: i64| least.min(seconds)))
-            }
+            Some(seconds) if seconds <= 0 => return TolerationTime::Untolerated,
+            Some(seconds) => shortest = Some(shortest.map_or(seconds, |min: i64| min.min(seconds))),
         }
     }
-    shortest.map_or(Stay::Forever, |seconds| Stay::For(SignedDuration::from_secs(seconds)))
+    shortest.map_or(TolerationTime::Unlimited, |seconds| {
+        TolerationTime::Limited(SignedDuration::from_secs(seconds))
+    })
 }
 
 #[cfg(test)]
@@ -54,26 +54,30 @@ mod tests {
         };
         let forever = |key: &str| Toleration::exists(key, "");
         let cases = [
-            (vec![], vec![], Stay::Forever),
-            (vec![Taint::new("k", NO_SCHEDULE)], vec![], Stay::Forever),
-            (vec![taint.clone()], vec![], Stay::No),
-            (vec![taint.clone()], vec![forever("k")], Stay::Forever),
+            (vec![], vec![], TolerationTime::Unlimited),
+            (vec![Taint::new("k", NO_SCHEDULE)], vec![], TolerationTime::Unlimited),
+            (vec![taint.clone()], vec![], TolerationTime::Untolerated),
+            (vec![taint.clone()], vec![forever("k")], TolerationTime::Unlimited),
             (
                 vec![taint.clone()],
                 vec![timed("k", 5), timed("k", 9)],
-                Stay::For(SignedDuration::from_secs(5)),
+                TolerationTime::Limited(SignedDuration::from_secs(5)),
             ),
-            (vec![taint.clone()], vec![forever("k"), timed("k", 0)], Stay::Forever),
-            (vec![taint.clone()], vec![timed("k", 0)], Stay::No),
-            (vec![taint.clone(), other.clone()], vec![timed("k", 5)], Stay::No),
+            (vec![taint.clone()], vec![forever("k"), timed("k", 0)], TolerationTime::Unlimited),
+            (vec![taint.clone()], vec![timed("k", 0)], TolerationTime::Untolerated),
+            (vec![taint.clone(), other.clone()], vec![timed("k", 5)], TolerationTime::Untolerated),
             (
                 vec![taint, other],
                 vec![timed("k", 5), forever("l")],
-                Stay::For(SignedDuration::from_secs(5)),
+                TolerationTime::Limited(SignedDuration::from_secs(5)),
             ),
         ];
-        for (taints, tolerations, wanted) in cases {
-            assert_eq!(stay(&taints, &tolerations), wanted, "{taints:?} {tolerations:?}");
+        for (taints, tolerations, expected) in cases {
+            assert_eq!(
+                min_toleration_time(&taints, &tolerations),
+                expected,
+                "{taints:?} {tolerations:?}"
+            );
         }
     }
 }

@@ -29,7 +29,7 @@ use crate::{
 
 /// Timeout for a test's condition, in virtual time: the paused clock advances whenever all tasks
 /// are idle.
-const DEADLINE: Duration = Duration::from_secs(150);
+const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Metrics are process-wide, so a test that checks them takes the write lock to exclude all other
 /// controller tests.
@@ -37,104 +37,107 @@ static METRICS: RwLock<()> = RwLock::const_new(());
 
 /// Runs controllers on these objects until the metrics contain each of `lines`, with values
 /// relative to the start of the call. Returns the metrics text after the controllers have stopped.
-pub async fn work_until_counted(
+pub async fn run_until_metrics_match(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     lines: &[&str],
 ) -> String {
     let mut registry = Registry::default();
     metrics::register(&mut registry);
-    let page = || kontiki_metrics::text(&registry).unwrap_or_default();
-    let value = |page: &str, name: &str| {
-        page.lines()
+    let exposition = || kontiki_metrics::text(&registry).unwrap_or_default();
+    let value = |exposition: &str, name: &str| {
+        exposition
+            .lines()
             .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
     };
-    let _alone = METRICS.write().await;
-    let before = page();
-    let has = |page: &str, line: &str| match line
+    let _exclusive = METRICS.write().await;
+    let before = exposition();
+    let has = |exposition: &str, line: &str| match line
         .rsplit_once(' ')
-        .and_then(|(name, more)| Some((name, more.parse::<f64>().ok()?)))
+        .and_then(|(name, increase)| Some((name, increase.parse::<f64>().ok()?)))
     {
-        Some((name, more)) => {
-            value(page, name) == Some(value(&before, name).unwrap_or_default() + more)
+        Some((name, increase)) => {
+            value(exposition, name) == Some(value(&before, name).unwrap_or_default() + increase)
         }
-        None => page.lines().any(|known| known == line),
+        None => exposition.lines().any(|other| other == line),
     };
-    let is_counted = || lines.iter().all(|line| has(&page(), line));
+    let is_counted = || lines.iter().all(|line| has(&exposition(), line));
     assert!(
-        lead(erased(controllers), Api::with(objects, []), is_counted).await,
+        run_until(to_controllers(controllers), FakeApiServer::new(objects, []), is_counted).await,
         "{lines:#?} are not all in:\n{}",
-        page()
+        exposition()
     );
-    page()
+    exposition()
 }
 
 /// Runs controllers until the object identified by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`
-/// satisfies `is_as_wanted`.
+/// satisfies `is_expected`.
 ///
-/// `documents` are canned responses, keyed by `PATH` or `METHOD PATH`. A Status fails the matching
+/// `responses` are canned responses, keyed by `PATH` or `METHOD PATH`. A Status fails the matching
 /// requests; any other document is the response to a GET.
-pub async fn work_until_changed(
+pub async fn run_until_object_matches(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
-    documents: impl IntoIterator<Item = (&'static str, Value)>,
+    responses: impl IntoIterator<Item = (&'static str, Value)>,
     (collection, name): (&str, &str),
-    is_as_wanted: impl Fn(&Value) -> bool,
+    is_expected: impl Fn(&Value) -> bool,
 ) {
-    let api = Api::with(objects, documents);
+    let api = FakeApiServer::new(objects, responses);
     let key = (collection.to_owned(), name.to_owned());
-    let object = || api.0.lock().all.get(&key).map(|one| one.object.clone()).unwrap_or_default();
+    let object =
+        || api.0.lock().objects.get(&key).map(|entry| entry.object.clone()).unwrap_or_default();
     assert!(
-        work(controllers, Arc::clone(&api), || is_as_wanted(&object())).await,
+        run_shared(controllers, Arc::clone(&api), || is_expected(&object())).await,
         "{name} is still {:#}",
         object()
     );
 }
 
-/// Runs controllers for `time` and counts their requests to `path`. See [`work_until_changed`] for
-/// `documents`.
-pub async fn requests_within(
+/// Runs controllers for `time` and counts their requests to `path`. See
+/// [`run_until_object_matches`] for `responses`.
+pub async fn count_requests(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
-    documents: impl IntoIterator<Item = (&'static str, Value)>,
+    responses: impl IntoIterator<Item = (&'static str, Value)>,
     time: Duration,
     path: &str,
 ) -> usize {
-    let requests = requests_by_path_within(erased(controllers), objects, documents, time).await;
+    let requests =
+        count_requests_by_path(to_controllers(controllers), objects, responses, time).await;
     requests.get(path).copied().unwrap_or(0)
 }
 
 /// Runs controllers for `time`, each once its caches have synced. Returns the request count of each
 /// path.
-pub async fn requests_by_path_within(
+pub async fn count_requests_by_path(
     controllers: Vec<Controller>,
     objects: impl IntoIterator<Item = Value>,
-    documents: impl IntoIterator<Item = (&'static str, Value)>,
+    responses: impl IntoIterator<Item = (&'static str, Value)>,
     time: Duration,
 ) -> BTreeMap<String, usize> {
-    let _beside_others = METRICS.read().await;
-    let api = Api::with(objects, documents);
-    let began = tokio::time::Instant::now();
-    lead(controllers, Arc::clone(&api), || began.elapsed() >= time).await;
-    let mut known = api.0.lock();
-    std::mem::take(&mut known.request_counts)
+    let _shared = METRICS.read().await;
+    let api = FakeApiServer::new(objects, responses);
+    let started_at = tokio::time::Instant::now();
+    run_until(controllers, Arc::clone(&api), || started_at.elapsed() >= time).await;
+    let mut state = api.0.lock();
+    std::mem::take(&mut state.request_counts)
 }
 
 /// Runs controllers until they send the request `METHOD PATH`. Returns its body, or null on
 /// timeout.
-pub async fn first_sent(
+pub async fn first_request_body(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
     request: &str,
 ) -> Value {
-    let api = Api::with(objects, []);
-    let body = || api.0.lock().sent.get(request).cloned();
-    work(controllers, Arc::clone(&api), || body().is_some()).await;
+    let api = FakeApiServer::new(objects, []);
+    let body = || api.0.lock().request_bodies.get(request).cloned();
+    run_shared(controllers, Arc::clone(&api), || body().is_some()).await;
     serde_json::from_slice(&body().unwrap_or_default()).unwrap_or_default()
 }
 
 /// A list response whose resourceVersion is so high that the following watch receives no events.
-pub fn frozen(items: &[Value]) -> Value {
+pub fn stalled_list(items: &[Value]) -> Value {
     json!({"metadata": {"resourceVersion": "1000000"}, "items": items})
 }
 
@@ -142,43 +145,48 @@ pub fn frozen(items: &[Value]) -> Value {
 pub async fn records_event(
     controllers: &'static [run::Start<impl ControllerContext>],
     objects: impl IntoIterator<Item = Value>,
-    words: &str,
+    message: &str,
 ) -> bool {
-    let api = Api::with(objects, []);
-    let is_reported = || api.0.lock().all.values().any(|one| one.object["message"] == words);
-    work(controllers, Arc::clone(&api), is_reported).await
+    let api = FakeApiServer::new(objects, []);
+    let is_reported =
+        || api.0.lock().objects.values().any(|entry| entry.object["message"] == message);
+    run_shared(controllers, Arc::clone(&api), is_reported).await
 }
 
 /// Runs controllers until `is_done`. Returns false on timeout.
-async fn work(
+async fn run_shared(
     controllers: &'static [run::Start<impl ControllerContext>],
-    api: Arc<Api>,
+    api: Arc<FakeApiServer>,
     is_done: impl Fn() -> bool,
 ) -> bool {
-    let _beside_others = METRICS.read().await;
-    lead(erased(controllers), api, is_done).await
+    let _shared = METRICS.read().await;
+    run_until(to_controllers(controllers), api, is_done).await
 }
 
-fn erased(controllers: &[run::Start<impl ControllerContext>]) -> Vec<Controller> {
+fn to_controllers(controllers: &[run::Start<impl ControllerContext>]) -> Vec<Controller> {
     controllers.iter().map(|start| Controller::new(*start)).collect()
 }
 
-async fn lead(controllers: Vec<Controller>, api: Arc<Api>, is_done: impl Fn() -> bool) -> bool {
+async fn run_until(
+    controllers: Vec<Controller>,
+    api: Arc<FakeApiServer>,
+    is_done: impl Fn() -> bool,
+) -> bool {
     let cancel = CancellationToken::new();
     let leading = cancel.clone();
-    let work = tokio::spawn(async move { context::lead(options(api), controllers, leading).await });
+    let task = tokio::spawn(async move { context::lead(options(api), controllers, leading).await });
     let done = async {
         while !is_done() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let is_done = tokio::time::timeout(DEADLINE, done).await.is_ok();
+    let is_done = tokio::time::timeout(TIMEOUT, done).await.is_ok();
     cancel.cancel();
-    assert!(work.await.is_ok());
+    assert!(task.await.is_ok());
     is_done
 }
 
-fn options(api: Arc<Api>) -> Options {
+fn options(api: Arc<FakeApiServer>) -> Options {
     Options {
         client: Client::new(api, "test"),
         identity: "test".to_owned(),
@@ -195,50 +203,50 @@ fn options(api: Arc<Api>) -> Options {
 }
 
 #[derive(Default)]
-struct Api(Mutex<Objects>);
+struct FakeApiServer(Mutex<State>);
 
-impl Api {
-    fn with(
+impl FakeApiServer {
+    fn new(
         objects: impl IntoIterator<Item = Value>,
-        documents: impl IntoIterator<Item = (&'static str, Value)>,
+        responses: impl IntoIterator<Item = (&'static str, Value)>,
     ) -> Arc<Self> {
-        let mut all = Objects { documents: documents.into_iter().collect(), ..Objects::default() };
+        let mut state = State { responses: responses.into_iter().collect(), ..State::default() };
         for object in objects {
-            all.put(object);
+            state.put(object);
         }
-        Arc::new(Self(Mutex::new(all)))
+        Arc::new(Self(Mutex::new(state)))
     }
 }
 
 /// Objects by `GROUP/VERSION/PLURAL` and `NAMESPACE/NAME`.
 #[derive(Default)]
-struct Objects {
+struct State {
     version: u64,
-    all: BTreeMap<(String, String), Stored>,
+    objects: BTreeMap<(String, String), StoredObject>,
     /// Canned responses, which take precedence over stored objects.
-    documents: BTreeMap<&'static str, Value>,
+    responses: BTreeMap<&'static str, Value>,
     /// Request counts by path.
     request_counts: BTreeMap<String, usize>,
     /// The first body of each `METHOD PATH`.
-    sent: BTreeMap<String, Bytes>,
+    request_bodies: BTreeMap<String, Bytes>,
 }
 
-struct Stored {
+struct StoredObject {
     version: u64,
     object: Value,
-    is_gone: bool,
+    is_deleted: bool,
 }
 
 /// Splits a path into collection and name. The name is empty for a collection path.
 fn parse_path(path: &str) -> (String, String) {
-    let own_group = path.starts_with("/apis/");
+    let has_group = path.starts_with("/apis/");
     let path = path.trim_start_matches("/api/").trim_start_matches("/apis/");
     let is_content = |(_, rest): &(&str, &str)| {
         rest.split('/').nth(1).is_some_and(|part| !matches!(part, "status" | "finalize"))
     };
     let Some((group, rest)) = path.split_once("/namespaces/").filter(is_content) else {
         let parts: Vec<&str> = path.split('/').collect();
-        let (collection, name) = parts.split_at(parts.len().min(if own_group { 3 } else { 2 }));
+        let (collection, name) = parts.split_at(parts.len().min(if has_group { 3 } else { 2 }));
         return (
             collection.join("/"),
             name.first().map(|name| format!("/{name}")).unwrap_or_default(),
@@ -255,7 +263,7 @@ fn parse_path(path: &str) -> (String, String) {
     )
 }
 
-impl Objects {
+impl State {
     /// Stores an object, filling in its name, UID and resourceVersion as a server would.
     fn put(&mut self, mut object: Value) -> Value {
         self.version += 1;
@@ -273,26 +281,27 @@ impl Objects {
         let resource = registry::find_kind(&version, &text(&object["kind"]))
             .expect("a kind that Kubernetes has");
         resource.clean(&mut object).expect("an object of that kind");
-        let stored = Stored { version: self.version, object: object.clone(), is_gone: false };
-        self.all.insert((format!("{version}/{}", resource.key.plural), name), stored);
+        let stored =
+            StoredObject { version: self.version, object: object.clone(), is_deleted: false };
+        self.objects.insert((format!("{version}/{}", resource.key.plural), name), stored);
         object
     }
 
     fn respond(&mut self, request: &Request<Bytes>) -> Result<Value, Status> {
         let path = request.uri().path();
         *self.request_counts.entry(path.to_owned()).or_default() += 1;
-        self.sent
+        self.request_bodies
             .entry(format!("{} {path}", request.method()))
             .or_insert_with(|| request.body().clone());
-        let document = self
-            .documents
+        let canned = self
+            .responses
             .get(format!("{} {path}", request.method()).as_str())
-            .or_else(|| self.documents.get(path));
-        if let Some(refusal) = document.filter(|document| document["kind"] == "Status") {
-            return Err(serde_json::from_value(refusal.clone()).expect("a Status"));
+            .or_else(|| self.responses.get(path));
+        if let Some(rejection) = canned.filter(|canned| canned["kind"] == "Status") {
+            return Err(serde_json::from_value(rejection.clone()).expect("a Status"));
         }
-        if let Some(document) = document.filter(|_| request.method() == Method::GET) {
-            return Ok(document.clone());
+        if let Some(canned) = canned.filter(|_| request.method() == Method::GET) {
+            return Ok(canned.clone());
         }
         let (collection, name) = parse_path(path);
         if request.method() == Method::POST {
@@ -303,9 +312,9 @@ impl Objects {
         }
         if name.is_empty() {
             let items: Vec<_> = self
-                .since(0, &collection)
-                .filter(|one| !one.is_gone)
-                .map(|one| &one.object)
+                .changed_since(0, &collection)
+                .filter(|entry| !entry.is_deleted)
+                .map(|entry| &entry.object)
                 .collect();
             return Ok(json!({
                 "metadata": { "resourceVersion": self.version.to_string() },
@@ -313,8 +322,12 @@ impl Objects {
             }));
         }
         let key = (collection, name);
-        let found = self.all.get(&key).filter(|one| !one.is_gone).map(|one| one.object.clone());
-        let object = found.ok_or_else(|| Status::not_found("", &key.0, &key.1))?;
+        let actual = self
+            .objects
+            .get(&key)
+            .filter(|entry| !entry.is_deleted)
+            .map(|entry| entry.object.clone());
+        let object = actual.ok_or_else(|| Status::not_found("", &key.0, &key.1))?;
         let media = request
             .headers()
             .get(header::CONTENT_TYPE)
@@ -322,7 +335,7 @@ impl Objects {
             .unwrap_or_default();
         if request.method() == Method::DELETE {
             let last = self.put(object);
-            self.all.entry(key).and_modify(|one| one.is_gone = true);
+            self.objects.entry(key).and_modify(|entry| entry.is_deleted = true);
             Ok(last)
         } else if request.method() == Method::PUT {
             Ok(self.put(serde_json::from_slice(request.body()).unwrap_or_default()))
@@ -339,10 +352,13 @@ impl Objects {
     }
 
     /// The objects of a collection that changed after `version`.
-    fn since(&self, version: u64, collection: &str) -> impl Iterator<Item = &Stored> {
-        let own =
-            self.all.iter().filter(move |((known, _), _)| known == collection).map(|(_, one)| one);
-        own.filter(move |one| one.version > version)
+    fn changed_since(&self, version: u64, collection: &str) -> impl Iterator<Item = &StoredObject> {
+        let in_collection = self
+            .objects
+            .iter()
+            .filter(move |((name, _), _)| name == collection)
+            .map(|(_, entry)| entry);
+        in_collection.filter(move |entry| entry.version > version)
     }
 
     /// The body of a watch response. The watch ends after these events, and the client reconnects.
@@ -351,12 +367,12 @@ impl Objects {
             .split('&')
             .find_map(|pair| pair.strip_prefix("resourceVersion=")?.parse().ok())
             .unwrap_or(0);
-        let mut changed: Vec<_> = self.since(version, collection).collect();
-        changed.sort_by_key(|one| one.version);
-        let event = |one: &Stored| {
+        let mut changed: Vec<_> = self.changed_since(version, collection).collect();
+        changed.sort_by_key(|entry| entry.version);
+        let event = |entry: &StoredObject| {
             json!({
-                "type": if one.is_gone { "DELETED" } else { "MODIFIED" },
-                "object": one.object,
+                "type": if entry.is_deleted { "DELETED" } else { "MODIFIED" },
+                "object": entry.object,
             })
             .to_string()
                 + "\n"
@@ -366,7 +382,7 @@ impl Objects {
 }
 
 #[async_trait]
-impl Transport for Api {
+impl Transport for FakeApiServer {
     async fn send(&self, request: Request<Bytes>) -> Result<Response<ResponseBody>, Error> {
         let mut objects = self.0.lock();
         let query = request.uri().query().unwrap_or_default();

@@ -169,7 +169,7 @@ async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, 
     let place = if object.kind == "Namespace" && !object.api_version.contains('/') {
         format!("namespaces/{namespace}/metrics/{metric}")
     } else {
-        let found = discovery::of_kind(seen.client, &object.api_version, &object.kind).await;
+        let found = discovery::resolve_kind(seen.client, &object.api_version, &object.kind).await;
         let key = found.map_err(|error| error.to_string())?;
         let resource = if key.group.is_empty() {
             key.plural.to_owned()
@@ -370,7 +370,7 @@ mod tests {
         };
         let objects = [autoscaler, deployment, pod("a"), pod("b")];
         let autoscalers = ("autoscaling/v2/horizontalpodautoscalers", "n/web");
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[super::super::start],
             objects,
             documents.into_iter().chain([scale]),

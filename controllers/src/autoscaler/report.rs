@@ -9,7 +9,7 @@ use super::{HorizontalPodAutoscaler, behavior::Decision};
 use crate::{
     autoscaler::Context,
     conditional_write::write_status,
-    model::{Condition, second},
+    model::{Condition, truncate_to_seconds},
     pod_control::reference,
 };
 
@@ -79,7 +79,7 @@ impl Report<'_> {
                 want["desiredReplicas"] = json!(desired);
             }
             if outcome.scaled {
-                want["lastScaleTime"] = json!(second(self.now));
+                want["lastScaleTime"] = json!(truncate_to_seconds(self.now));
             }
         }
         write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want)

@@ -28,7 +28,7 @@ use crate::{
     discovery,
     metrics::autoscaler_reconciled,
     model::{Pod, conditions},
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
     scale::{self, Scale},
 };
 
@@ -87,7 +87,7 @@ async fn target(
     discovery::find(context.client(), group, is).await?.ok_or_else(missing)
 }
 
-async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> ReconcileResult {
     let Some(autoscaler) = context.autoscalers.get(&key.namespace, &key.name) else {
         memory.lock().remove(&key);
         return Ok(None);
@@ -483,7 +483,7 @@ mod tests {
             let all = [autoscaler("a"), autoscaler("b"), pod.clone()];
             let name = format!("n/{name}");
             let wanted = ("autoscaling/v2/horizontalpodautoscalers", name.as_str());
-            testing::work_until_changed(&[start], all, documents, wanted, is_reported).await;
+            testing::run_until_object_matches(&[start], all, documents, wanted, is_reported).await;
         }
     }
 
@@ -528,7 +528,8 @@ mod tests {
             ("/apis/metrics.k8s.io/v1beta1/namespaces/n/pods", json!({"items": []})),
         ];
         let wanted = ("autoscaling/v2/horizontalpodautoscalers", "n/a");
-        testing::work_until_changed(&[start], [autoscaler], documents, wanted, is_reported).await;
+        testing::run_until_object_matches(&[start], [autoscaler], documents, wanted, is_reported)
+            .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -549,7 +550,7 @@ mod tests {
             "spec": {"replicas": 1},
         });
         let has_grown = |one: &Value| one["spec"]["replicas"] == 3;
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             [autoscaler, deployment],
             [],

@@ -85,7 +85,7 @@ fn group<'a>(
     let mut groups = Groups::default();
     for pod in pods {
         let name = pod.metadata.name.as_str();
-        if pod.metadata.is_deleted() || pod.status.phase == PodPhase::Failed {
+        if pod.metadata.is_terminating() || pod.status.phase == PodPhase::Failed {
             groups.ignored.push(name);
         } else if pod.status.phase == PodPhase::Pending {
             groups.unready.push(name);

@@ -193,8 +193,7 @@ mod tests {
         });
         let reviews = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
         assert!(
-            testing::requests_within(&[start], [asking], [], Duration::from_secs(10), reviews)
-                .await
+            testing::count_requests(&[start], [asking], [], Duration::from_secs(10), reviews).await
                 > 1
         );
     }

@@ -32,13 +32,13 @@ use crate::{
     metrics,
     model::{Meta, objects},
     pod_control::{Owner, reference},
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads cron_jobs, jobs);
 
 /// Annotation with a Job's scheduled time.
-const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+const SCHEDULED_TIMESTAMP_ANNOTATION: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// Retry delay after a failure to prune the Job history.
 const PRUNE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
@@ -83,7 +83,7 @@ pub enum ConcurrencyPolicy {
 #[serde(default, rename_all = "camelCase")]
 pub struct CronJobStatus {
     /// The unfinished Jobs.
-    pub active: Vec<Active>,
+    pub active: Vec<ActiveJob>,
     /// Scheduled time of the most recently created Job.
     pub last_schedule_time: Option<Timestamp>,
     /// Completion time of the most recent successful Job.
@@ -93,7 +93,7 @@ pub struct CronJobStatus {
 /// An entry of `status.active`: a reference to an unfinished Job.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Active {
+pub struct ActiveJob {
     pub kind: String,
     pub namespace: String,
     pub name: String,
@@ -113,7 +113,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::controller(context, &queue, "cronjob", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(mut cron_job) = context.cron_jobs.get(&key.namespace, &key.name) else {
         return Ok(None);
     };
@@ -121,9 +121,9 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let is_listed =
         |job: &Arc<Job>| cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
     // A Job can reach the cache before the CronJob status that lists it, so read the live CronJob.
-    if jobs.iter().any(|job| job.ended().is_none() && !is_listed(job)) {
+    if jobs.iter().any(|job| job.finished_condition().is_none() && !is_listed(job)) {
         match context.client().get::<CronJob>(CRON_JOBS, &key.namespace, &key.name).await {
-            Ok(now) if now.metadata.uid == cron_job.metadata.uid => cron_job = Arc::new(now),
+            Ok(live) if live.metadata.uid == cron_job.metadata.uid => cron_job = Arc::new(live),
             // The CronJob was recreated and does not own these Jobs. Its watch event will requeue
             // it.
             Ok(_) => return Ok(None),
@@ -131,8 +131,8 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
             Err(error) => return Err(error),
         }
     }
-    let unheard = uncached_active_jobs(&context, &cron_job, &jobs).await?;
-    jobs.extend(unheard);
+    let uncached = uncached_active_jobs(&context, &cron_job, &jobs).await?;
+    jobs.extend(uncached);
     let owner = Owner { key: CRON_JOBS, meta: &cron_job.metadata };
     let plan = plan::plan(&cron_job, &jobs, Timestamp::now());
     for event in &plan.events {
@@ -140,29 +140,30 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     }
     let mut status = plan.status;
     // A failure to prune the history must not block the next Job.
-    let mut is_cut = true;
+    let mut is_pruned = true;
     for job in &plan.prune {
-        is_cut &= delete(&context, owner, job).await.is_ok();
+        is_pruned &= delete(&context, owner, job).await.is_ok();
     }
-    let again = run::sooner(plan.requeue_after, (!is_cut).then_some(PRUNE_RETRY_DELAY));
+    let requeue_after =
+        run::min_delay(plan.requeue_after, (!is_pruned).then_some(PRUNE_RETRY_DELAY));
     for job in &plan.replace {
         delete(&context, owner, job).await?;
         status.active.retain(|active| active.uid != job.metadata.uid);
     }
     let started = match plan.start {
-        Some(at) => start_job(&context, &cron_job, owner, at).await,
+        Some(scheduled_at) => start_job(&context, &cron_job, owner, scheduled_at).await,
         None => Ok(None),
     };
-    if let (Ok(Some(active)), Some(at)) = (&started, plan.start) {
+    if let (Ok(Some(active)), Some(scheduled_at)) = (&started, plan.start) {
         status.active.push(active.clone());
-        status.last_schedule_time = Some(at);
+        status.last_schedule_time = Some(scheduled_at);
     }
-    let have = serde_json::to_value(&cron_job.status).unwrap_or_default();
-    let want = serde_json::to_value(&status).unwrap_or_default();
-    write_status(&context, CRON_JOBS, &cron_job.metadata, &have, &want).await?;
+    let current = serde_json::to_value(&cron_job.status).unwrap_or_default();
+    let desired = serde_json::to_value(&status).unwrap_or_default();
+    write_status(&context, CRON_JOBS, &cron_job.metadata, &current, &desired).await?;
     match started {
         Err(error) if error.is_namespace_terminating() => Ok(None),
-        started => started.map(|_| again),
+        started => started.map(|_| requeue_after),
     }
 }
 
@@ -173,7 +174,7 @@ async fn uncached_active_jobs(
     cron_job: &CronJob,
     jobs: &[Arc<Job>],
 ) -> Result<Vec<Arc<Job>>, Error> {
-    let mut found = Vec::new();
+    let mut uncached = Vec::new();
     for active in &cron_job.status.active {
         if jobs.iter().any(|job| job.metadata.uid == active.uid) {
             continue;
@@ -183,13 +184,13 @@ async fn uncached_active_jobs(
                 if job.metadata.uid == active.uid
                     && job.metadata.is_controlled_by(&cron_job.metadata.uid) =>
             {
-                found.push(Arc::new(job));
+                uncached.push(Arc::new(job));
             }
             Err(error) if !error.is_not_found() => return Err(error),
             _ => {}
         }
     }
-    Ok(found)
+    Ok(uncached)
 }
 
 async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Error> {
@@ -208,9 +209,13 @@ async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Er
                 "SuccessfulDelete",
                 format!("Deleted job {}", meta.name),
             );
-            let goes = |now: &Job| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
+            let is_deleted =
+                |cached: &Job| cached.metadata.is_terminating() || cached.metadata.uid != meta.uid;
             wait_for_cache(|| {
-                context.jobs.get(&meta.namespace, &meta.name).is_none_or(|now| goes(&now))
+                context
+                    .jobs
+                    .get(&meta.namespace, &meta.name)
+                    .is_none_or(|cached| is_deleted(&cached))
             })
             .await;
             Ok(())
@@ -227,21 +232,21 @@ async fn delete(context: &Context, owner: Owner<'_>, job: &Job) -> Result<(), Er
     }
 }
 
-/// Builds the Job for the scheduled time `at`.
-fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
+/// Builds the Job for the scheduled time `scheduled_at`.
+fn build_job(cron_job: &CronJob, owner: Owner<'_>, scheduled_at: Timestamp) -> Value {
     let template = &cron_job.spec.job_template;
     let zone =
         cron_job.spec.time_zone.as_deref().and_then(time_zone::find).unwrap_or(TimeZone::UTC);
-    let local = at.to_zoned(zone);
+    let local = scheduled_at.to_zoned(zone);
     let offset =
         if local.offset().is_zero() { "Z".to_owned() } else { local.strftime("%:z").to_string() };
     let mut metadata = json!({
-        "name": job_name(&cron_job.metadata.name, at),
+        "name": job_name(&cron_job.metadata.name, scheduled_at),
         "labels": template["metadata"]["labels"],
         "annotations": template["metadata"]["annotations"],
         "ownerReferences": [owner.controller()],
     });
-    metadata["annotations"][SCHEDULED_AT] =
+    metadata["annotations"][SCHEDULED_TIMESTAMP_ANNOTATION] =
         json!(format!("{}{offset}", local.strftime("%Y-%m-%dT%H:%M:%S")));
     json!({
         "apiVersion": "batch/v1",
@@ -251,54 +256,58 @@ fn body(cron_job: &CronJob, owner: Owner<'_>, at: Timestamp) -> Value {
     })
 }
 
-/// Creates the Job for `at`. Returns `None` if it exists and is either in `status.active` or not
-/// owned by this CronJob.
+/// Creates the Job for `scheduled_at`. Returns `None` if it exists and is either in `status.active`
+/// or not owned by this CronJob.
 async fn start_job(
     context: &Context,
     cron_job: &CronJob,
     owner: Owner<'_>,
-    at: Timestamp,
-) -> Result<Option<Active>, Error> {
+    scheduled_at: Timestamp,
+) -> Result<Option<ActiveJob>, Error> {
     let client = context.client();
     let namespace = &cron_job.metadata.namespace;
-    let job: Job = match client.create(JOBS, namespace, &body(cron_job, owner, at)).await {
-        Ok(job) => {
-            let job: Job = job;
-            metrics::cron_job_started(
-                Duration::try_from(Timestamp::now().duration_since(at)).unwrap_or_default(),
-            );
-            owner.record_event(
-                context,
-                EventType::Normal,
-                "SuccessfulCreate",
-                format!("Created job {}", job.metadata.name),
-            );
-            job
-        }
-        Err(error) if error.is_already_exists() => {
-            let job: Job =
-                client.get(JOBS, namespace, &job_name(&cron_job.metadata.name, at)).await?;
-            let listed = cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
-            if listed || !job.metadata.is_controlled_by(&cron_job.metadata.uid) {
-                return Ok(None);
-            }
-            job
-        }
-        Err(error) => {
-            if !error.is_namespace_terminating() {
+    let job: Job =
+        match client.create(JOBS, namespace, &build_job(cron_job, owner, scheduled_at)).await {
+            Ok(job) => {
+                let job: Job = job;
+                metrics::cron_job_started(
+                    Duration::try_from(Timestamp::now().duration_since(scheduled_at))
+                        .unwrap_or_default(),
+                );
                 owner.record_event(
                     context,
-                    EventType::Warning,
-                    "FailedCreate",
-                    format!("Error creating job: {error}"),
+                    EventType::Normal,
+                    "SuccessfulCreate",
+                    format!("Created job {}", job.metadata.name),
                 );
+                job
             }
-            return Err(error);
-        }
-    };
+            Err(error) if error.is_already_exists() => {
+                let job: Job = client
+                    .get(JOBS, namespace, &job_name(&cron_job.metadata.name, scheduled_at))
+                    .await?;
+                let is_listed =
+                    cron_job.status.active.iter().any(|active| active.uid == job.metadata.uid);
+                if is_listed || !job.metadata.is_controlled_by(&cron_job.metadata.uid) {
+                    return Ok(None);
+                }
+                job
+            }
+            Err(error) => {
+                if !error.is_namespace_terminating() {
+                    owner.record_event(
+                        context,
+                        EventType::Warning,
+                        "FailedCreate",
+                        format!("Error creating job: {error}"),
+                    );
+                }
+                return Err(error);
+            }
+        };
     wait_for_cache(|| context.jobs.get(namespace, &job.metadata.name).is_some()).await;
     let reference = reference(&job.metadata, JOBS);
-    Ok(Some(Active {
+    Ok(Some(ActiveJob {
         kind: reference.kind,
         namespace: reference.namespace,
         name: reference.name,

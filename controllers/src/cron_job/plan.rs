@@ -10,9 +10,9 @@ use super::{ConcurrencyPolicy, CronJob, CronJobStatus};
 use crate::{job::Job, model::condition_type};
 
 /// Requeue slightly after the scheduled time, to tolerate clock skew.
-const MARGIN: Duration = Duration::from_millis(100);
+const SCHEDULE_MARGIN: Duration = Duration::from_millis(100);
 /// More missed starts than this produce a warning event.
-const MISSED_MAX: i64 = 100;
+const MISSED_STARTS_MAX: i64 = 100;
 
 /// An event to record on the CronJob.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,52 +50,57 @@ impl Plan {
 }
 
 /// The most recent due time, and the estimated number of starts missed since `earliest`.
-struct Due {
+struct MissedSchedules {
     earliest: Timestamp,
     last: Option<Timestamp>,
     missed: i64,
 }
 
-fn due(
-    job: &CronJob,
+fn missed_schedules(
+    cron_job: &CronJob,
     schedule: &Schedule,
     now: Timestamp,
     within_deadline: bool,
-) -> Result<Due, NeverFiresError> {
+) -> Result<MissedSchedules, NeverFiresError> {
     let mut earliest =
-        job.status.last_schedule_time.or(job.metadata.creation_timestamp).unwrap_or(now);
-    if let Some(seconds) = job.spec.starting_deadline_seconds.filter(|_| within_deadline) {
+        cron_job.status.last_schedule_time.or(cron_job.metadata.creation_timestamp).unwrap_or(now);
+    if let Some(seconds) = cron_job.spec.starting_deadline_seconds.filter(|_| within_deadline) {
         earliest = earliest.max(now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(now));
     }
     let Some(first) = schedule.next(earliest) else {
         return Err(NeverFiresError);
     };
     if first > now {
-        return Ok(Due { earliest, last: None, missed: 0 });
+        return Ok(MissedSchedules { earliest, last: None, missed: 0 });
     }
     let second = schedule.next(first).unwrap_or(Timestamp::MAX);
     if second > now {
-        return Ok(Due { earliest, last: Some(first), missed: 0 });
+        return Ok(MissedSchedules { earliest, last: Some(first), missed: 0 });
     }
     // Iterating over a year of missed minutes would be too slow: estimate the count, and resume
     // shortly before `now`.
-    let between = (second.as_second() - first.as_second()).max(1);
-    let missed = (now.as_second() - first.as_second()) / between + 1;
-    let shortly =
-        first.checked_add(SignedDuration::from_secs((missed - 2) * between)).unwrap_or(first);
-    let times = std::iter::successors(schedule.next(shortly), |at| schedule.next(*at));
+    let interval_seconds = (second.as_second() - first.as_second()).max(1);
+    let missed = (now.as_second() - first.as_second()) / interval_seconds + 1;
+    let resume_from = first
+        .checked_add(SignedDuration::from_secs((missed - 2) * interval_seconds))
+        .unwrap_or(first);
+    let times = std::iter::successors(schedule.next(resume_from), |at| schedule.next(*at));
     let last = times.take_while(|at| *at <= now).last();
-    Ok(Due { earliest, last, missed })
+    Ok(MissedSchedules { earliest, last, missed })
 }
 
-fn until_next(job: &CronJob, schedule: &Schedule, now: Timestamp) -> Option<Duration> {
-    let from = match due(job, schedule, now, false) {
-        Ok(Due { last: Some(last), .. }) => last,
-        Ok(Due { earliest, missed: 0, .. }) => earliest,
+fn time_until_next_schedule(
+    cron_job: &CronJob,
+    schedule: &Schedule,
+    now: Timestamp,
+) -> Option<Duration> {
+    let from = match missed_schedules(cron_job, schedule, now, false) {
+        Ok(MissedSchedules { last: Some(last), .. }) => last,
+        Ok(MissedSchedules { earliest, missed: 0, .. }) => earliest,
         Ok(_) | Err(_) => now,
     };
     let next = schedule.next(from)?;
-    Some(Duration::try_from(next.duration_since(now)).unwrap_or_default() + MARGIN)
+    Some(Duration::try_from(next.duration_since(now)).unwrap_or_default() + SCHEDULE_MARGIN)
 }
 
 /// The Job's name is derived from its scheduled time, so that it cannot be created twice.
@@ -104,83 +109,84 @@ pub fn job_name(name: &str, at: Timestamp) -> String {
 }
 
 /// Plans one sync. `jobs` are the Jobs that the CronJob owns.
-pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
-    let mut plan = Plan { status: job.status.clone(), ..Plan::default() };
+pub fn plan(cron_job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
+    let mut plan = Plan { status: cron_job.status.clone(), ..Plan::default() };
     prune_active(jobs, &mut plan);
-    plan.prune = surplus(job, jobs);
-    if job.metadata.is_deleted() || job.spec.suspend {
+    plan.prune = jobs_over_history_limit(cron_job, jobs);
+    if cron_job.metadata.is_terminating() || cron_job.spec.suspend {
         return plan;
     }
     let warn =
         |plan: &mut Plan, reason, message| plan.add_event(EventType::Warning, reason, message);
-    let text = &job.spec.schedule;
-    if let Some(zone) = &job.spec.time_zone
+    let expression = &cron_job.spec.schedule;
+    if let Some(zone) = &cron_job.spec.time_zone
         && let Err(error) = Schedule::parse("@daily", Some(zone))
     {
         warn(&mut plan, "UnknownTimeZone", format!("invalid timeZone: {zone:?}: {error}"));
         return plan;
     }
-    if text.contains("TZ") {
-        let words = format!(
-            "CRON_TZ or TZ used in schedule {text:?} is not officially supported, see \
+    if expression.contains("TZ") {
+        let message = format!(
+            "CRON_TZ or TZ used in schedule {expression:?} is not officially supported, see \
              https://kubernetes.io/docs/concepts/workloads/controllers/cron-jobs/ for more details"
         );
-        warn(&mut plan, "UnsupportedSchedule", words);
+        warn(&mut plan, "UnsupportedSchedule", message);
     }
-    let schedule = match Schedule::parse(text, job.spec.time_zone.as_deref()) {
+    let schedule = match Schedule::parse(expression, cron_job.spec.time_zone.as_deref()) {
         Ok(schedule) => schedule,
         Err(error) => {
             warn(
                 &mut plan,
                 "UnparseableSchedule",
-                format!("unparseable schedule: {text:?} : {error}"),
+                format!("unparseable schedule: {expression:?} : {error}"),
             );
             return plan;
         }
     };
-    let due = match due(job, &schedule, now, true) {
-        Ok(due) => due,
+    let schedules = match missed_schedules(cron_job, &schedule, now, true) {
+        Ok(schedules) => schedules,
         Err(error) => {
-            warn(&mut plan, "InvalidSchedule", format!("invalid schedule: {text} : {error}"));
+            warn(&mut plan, "InvalidSchedule", format!("invalid schedule: {expression} : {error}"));
             return plan;
         }
     };
-    plan.requeue_after = until_next(job, &schedule, now);
-    let Some(at) = due.last else { return plan };
-    if due.missed > MISSED_MAX {
-        let words = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds \
+    plan.requeue_after = time_until_next_schedule(cron_job, &schedule, now);
+    let Some(at) = schedules.last else { return plan };
+    if schedules.missed > MISSED_STARTS_MAX {
+        let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds \
                      or check clock skew";
-        warn(&mut plan, "TooManyMissedTimes", words.to_owned());
+        warn(&mut plan, "TooManyMissedTimes", message.to_owned());
     }
-    let late = job
+    let is_late = cron_job
         .spec
         .starting_deadline_seconds
         .is_some_and(|seconds| at.as_second() + seconds < now.as_second());
-    if late {
-        let words = format!(
+    if is_late {
+        let message = format!(
             "Missed scheduled time to start a job: {}",
             at.strftime("%a, %d %b %Y %H:%M:%S UTC")
         );
-        warn(&mut plan, "MissSchedule", words);
+        warn(&mut plan, "MissSchedule", message);
         return plan;
     }
-    let name = job_name(&job.metadata.name, at);
+    let name = job_name(&cron_job.metadata.name, at);
     if plan.status.active.iter().any(|active| active.name == name)
         || plan.status.last_schedule_time == Some(at)
     {
         return plan;
     }
-    match job.spec.concurrency_policy {
+    match cron_job.spec.concurrency_policy {
         ConcurrencyPolicy::Forbid if !plan.status.active.is_empty() => {
-            let words = "Not starting job because prior execution is running and concurrency \
+            let message = "Not starting job because prior execution is running and concurrency \
                          policy is Forbid"
                 .to_owned();
-            plan.add_event(EventType::Normal, "JobAlreadyActive", words);
+            plan.add_event(EventType::Normal, "JobAlreadyActive", message);
             return plan;
         }
         ConcurrencyPolicy::Replace => {
-            let active =
-                |job: &&Arc<Job>| plan.status.active.iter().any(|one| one.uid == job.metadata.uid);
+            let active = |job: &&Arc<Job>| {
+                plan.status.active.iter().any(|entry| entry.uid == job.metadata.uid)
+            };
             plan.replace = jobs.iter().filter(active).cloned().collect();
         }
         ConcurrencyPolicy::Allow | ConcurrencyPolicy::Forbid => {}
@@ -193,23 +199,24 @@ pub fn plan(job: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
 fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
     for job in jobs {
         let meta = &job.metadata;
-        let listed = plan.status.active.iter().any(|active| active.uid == meta.uid);
-        let Some(end) = job.ended() else {
-            if !listed {
-                let words = format!(
+        let is_listed = plan.status.active.iter().any(|active| active.uid == meta.uid);
+        let Some(condition) = job.finished_condition() else {
+            if !is_listed {
+                let message = format!(
                     "Saw a job that the controller did not create or forgot: {}",
                     meta.name
                 );
-                plan.add_event(EventType::Warning, "UnexpectedJob", words);
+                plan.add_event(EventType::Warning, "UnexpectedJob", message);
             }
             continue;
         };
-        if listed {
+        if is_listed {
             plan.status.active.retain(|active| active.uid != meta.uid);
-            let words = format!("Saw completed job: {}, condition: {}", meta.name, end.r#type);
-            plan.add_event(EventType::Normal, "SawCompletedJob", words);
+            let message =
+                format!("Saw completed job: {}, condition: {}", meta.name, condition.r#type);
+            plan.add_event(EventType::Normal, "SawCompletedJob", message);
         }
-        if end.r#type == condition_type::COMPLETE {
+        if condition.r#type == condition_type::COMPLETE {
             plan.status.last_successful_time =
                 plan.status.last_successful_time.max(job.status.completion_time);
         }
@@ -222,7 +229,7 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
         .cloned()
         .collect();
     for active in missing {
-        plan.status.active.retain(|one| one.uid != active.uid);
+        plan.status.active.retain(|entry| entry.uid != active.uid);
         plan.add_event(
             EventType::Normal,
             "MissingJob",
@@ -231,22 +238,23 @@ fn prune_active(jobs: &[Arc<Job>], plan: &mut Plan) {
     }
 }
 
-fn surplus(job: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
-    let mut gone = Vec::new();
-    for (kind, limit) in [
-        (condition_type::COMPLETE, job.spec.successful_jobs_history_limit),
-        (condition_type::FAILED, job.spec.failed_jobs_history_limit),
+fn jobs_over_history_limit(cron_job: &CronJob, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
+    let mut excess = Vec::new();
+    for (type_, limit) in [
+        (condition_type::COMPLETE, cron_job.spec.successful_jobs_history_limit),
+        (condition_type::FAILED, cron_job.spec.failed_jobs_history_limit),
     ] {
         let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
-        let ended = |job: &&Arc<Job>| {
-            job.ended().is_some_and(|end| end.r#type == kind) && !job.metadata.is_deleted()
+        let finished = |job: &&Arc<Job>| {
+            job.finished_condition().is_some_and(|condition| condition.r#type == type_)
+                && !job.metadata.is_terminating()
         };
-        let mut ended: Vec<_> = jobs.iter().filter(ended).cloned().collect();
-        ended.sort_by_key(|job| {
+        let mut finished: Vec<_> = jobs.iter().filter(finished).cloned().collect();
+        finished.sort_by_key(|job| {
             (job.status.start_time.is_none(), job.status.start_time, job.metadata.name.clone())
         });
-        let count = ended.len().saturating_sub(limit);
-        gone.extend(ended.into_iter().take(count));
+        let count = finished.len().saturating_sub(limit);
+        excess.extend(finished.into_iter().take(count));
     }
-    gone
+    excess
 }

@@ -5,9 +5,9 @@ use super::{plan::plan, *};
 use crate::testing;
 
 fn cron_job(spec: Value, status: Value) -> CronJob {
-    let mut whole = json!({"schedule": "*/5 * * * *"});
+    let mut merged = json!({"schedule": "*/5 * * * *"});
     for (key, value) in spec.as_object().unwrap() {
-        whole[key] = value.clone();
+        merged[key] = value.clone();
     }
     let metadata = json!({
         "name": "c",
@@ -15,7 +15,7 @@ fn cron_job(spec: Value, status: Value) -> CronJob {
         "uid": "c",
         "creationTimestamp": "2026-01-01T00:01:00Z",
     });
-    serde_json::from_value(json!({"metadata": metadata, "spec": whole, "status": status})).unwrap()
+    serde_json::from_value(json!({"metadata": metadata, "spec": merged, "status": status})).unwrap()
 }
 
 /// Parses space-separated Jobs: `name` is active, `name+` complete and `name!` failed.
@@ -53,14 +53,14 @@ fn decide(
     let plan = plan(job, &jobs(existing), now.parse().unwrap());
     let names =
         |jobs: &[Arc<Job>]| jobs.iter().map(|job| job.metadata.name.clone()).collect::<Vec<_>>();
-    let mut gone = names(&plan.replace);
-    gone.extend(names(&plan.prune));
-    let received = plan.events.iter().map(|event| event.reason).collect();
+    let mut deleted = names(&plan.replace);
+    deleted.extend(names(&plan.prune));
+    let reasons = plan.events.iter().map(|event| event.reason).collect();
     (
         plan.start.map(|at| at.to_string()),
-        received,
-        gone,
-        plan.requeue_after.map(|again| again.as_secs()),
+        reasons,
+        deleted,
+        plan.requeue_after.map(|requeue_after| requeue_after.as_secs()),
     )
 }
 
@@ -68,9 +68,9 @@ fn decide(
 fn job_is_started_once_per_scheduled_time() {
     let plain = || cron_job(json!({}), json!({}));
     assert_eq!(decide(&plain(), "", "2026-01-01T00:04:00Z"), (None, vec![], vec![], Some(60)));
-    let (start, events, _, again) = decide(&plain(), "", "2026-01-01T00:05:01Z");
+    let (start, events, _, requeue_after) = decide(&plain(), "", "2026-01-01T00:05:01Z");
     assert_eq!(
-        (start.as_deref(), events, again),
+        (start.as_deref(), events, requeue_after),
         (Some("2026-01-01T00:05:00Z"), vec![], Some(299))
     );
     let started = cron_job(json!({}), json!({"lastScheduleTime": "2026-01-01T00:05:00Z"}));
@@ -110,8 +110,8 @@ fn concurrency_policy_allows_forbids_or_replaces_active_jobs() {
     assert!(decide(&case("Allow"), "a", at).0.is_some());
     let (start, events, ..) = decide(&case("Forbid"), "a", at);
     assert_eq!((start, events), (None, vec!["JobAlreadyActive"]));
-    let (start, _, gone, _) = decide(&case("Replace"), "a", at);
-    assert_eq!((start.is_some(), gone), (true, vec!["a".to_owned()]));
+    let (start, _, deleted, _) = decide(&case("Replace"), "a", at);
+    assert_eq!((start.is_some(), deleted), (true, vec!["a".to_owned()]));
     let (start, events, ..) = decide(&case("Forbid"), "a+", at);
     assert_eq!((start.is_some(), events), (true, vec!["SawCompletedJob"]));
 }
@@ -122,20 +122,21 @@ fn active_list_is_updated_and_history_is_pruned() {
         json!({"successfulJobsHistoryLimit": 1, "failedJobsHistoryLimit": 0}),
         active(&["a", "gone"]),
     );
-    let (_, events, gone, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
+    let (_, events, deleted, _) = decide(&job, "a+ b+ c! d", "2026-01-01T00:04:00Z");
     assert_eq!(events, ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
-    assert_eq!(gone, ["a", "c"]);
+    assert_eq!(deleted, ["a", "c"]);
     let status = plan(&job, &jobs("a+"), "2026-01-01T00:04:00Z".parse().unwrap()).status;
     assert_eq!(status.last_successful_time.unwrap().to_string(), "2026-01-01T00:03:00Z");
 }
 
 #[test]
 fn invalid_schedules_produce_warning_events() {
-    let events_of = |spec: Value| decide(&cron_job(spec, json!({})), "", "2026-01-01T00:06:00Z").1;
-    assert_eq!(events_of(json!({"schedule": "nonsense"})), ["UnparseableSchedule"]);
-    assert_eq!(events_of(json!({"timeZone": "Nowhere"})), ["UnknownTimeZone"]);
-    assert_eq!(events_of(json!({"schedule": "0 0 31 2 *"})), ["InvalidSchedule"]);
-    assert_eq!(events_of(json!({"schedule": "TZ=UTC 0 0 * * *"})), ["UnsupportedSchedule"]);
+    let event_reasons =
+        |spec: Value| decide(&cron_job(spec, json!({})), "", "2026-01-01T00:06:00Z").1;
+    assert_eq!(event_reasons(json!({"schedule": "nonsense"})), ["UnparseableSchedule"]);
+    assert_eq!(event_reasons(json!({"timeZone": "Nowhere"})), ["UnknownTimeZone"]);
+    assert_eq!(event_reasons(json!({"schedule": "0 0 31 2 *"})), ["InvalidSchedule"]);
+    assert_eq!(event_reasons(json!({"schedule": "TZ=UTC 0 0 * * *"})), ["UnsupportedSchedule"]);
 }
 
 #[test]
@@ -147,14 +148,17 @@ fn job_has_scheduled_timestamp_annotation_labels_and_owner() {
         }),
         json!({}),
     );
-    let made = body(
+    let created = build_job(
         &job,
         Owner { key: CRON_JOBS, meta: &job.metadata },
         "2026-01-01T00:05:00Z".parse().unwrap(),
     );
-    assert_eq!(made["metadata"]["annotations"], json!({SCHEDULED_AT: "2026-01-01T09:05:00+09:00"}));
     assert_eq!(
-        (&made["metadata"]["labels"], &made["metadata"]["ownerReferences"][0]["kind"]),
+        created["metadata"]["annotations"],
+        json!({SCHEDULED_TIMESTAMP_ANNOTATION: "2026-01-01T09:05:00+09:00"})
+    );
+    assert_eq!(
+        (&created["metadata"]["labels"], &created["metadata"]["ownerReferences"][0]["kind"]),
         (&json!({"a": "b"}), &json!("CronJob"))
     );
 }
@@ -181,14 +185,14 @@ async fn job_creation_skew_metric_is_recorded() {
         // The skew exceeds the largest bucket, 512 seconds.
         "cronjob_controller_job_creation_skew_duration_seconds_bucket{le=\"512.0\"} 0",
     ];
-    testing::work_until_counted(&[start], [cron_job], &lines).await;
+    testing::run_until_metrics_match(&[start], [cron_job], &lines).await;
 }
 
-const ALL_JOBS: &str = "/apis/batch/v1/namespaces/n/jobs";
-const A_WHILE: Duration = Duration::from_secs(30);
+const JOBS_PATH: &str = "/apis/batch/v1/namespaces/n/jobs";
+const RUN_TIME: Duration = Duration::from_secs(30);
 
 /// A CronJob that is always due.
-fn due(uid: &str, policy: &str, status: &Value) -> Value {
+fn always_due(uid: &str, policy: &str, status: &Value) -> Value {
     let spec = json!({
         "schedule": "* * * * *",
         "concurrencyPolicy": policy,
@@ -231,46 +235,55 @@ fn child(name: &str, is_complete: bool) -> Value {
 }
 
 /// Rejects Job creation, which would otherwise change the process-wide skew metric.
-fn no_new_jobs() -> (&'static str, Value) {
-    ("POST /apis/batch/v1/namespaces/n/jobs", refusal())
+fn reject_job_creation() -> (&'static str, Value) {
+    ("POST /apis/batch/v1/namespaces/n/jobs", forbidden())
 }
 
-fn refusal() -> Value {
+fn forbidden() -> Value {
     json!({"kind": "Status", "code": 403, "reason": "Forbidden"})
 }
 
 #[tokio::test(start_paused = true)]
 async fn forbid_policy_counts_active_job_missing_from_cache() {
     // A watch from this high resource version delivers no events.
-    let behind =
+    let stalled =
         ("/apis/batch/v1/jobs", json!({"metadata": {"resourceVersion": "1000000"}, "items": []}));
-    let objects = [due("c", "Forbid", &active(&["a"])), child("a", false)];
+    let objects = [always_due("c", "Forbid", &active(&["a"])), child("a", false)];
     assert_eq!(
-        testing::requests_within(&[start], objects, [behind, no_new_jobs()], A_WHILE, ALL_JOBS)
-            .await,
+        testing::count_requests(
+            &[start],
+            objects,
+            [stalled, reject_job_creation()],
+            RUN_TIME,
+            JOBS_PATH
+        )
+        .await,
         0
     );
-    let objects = [due("c", "Forbid", &active(&["a"]))];
+    let objects = [always_due("c", "Forbid", &active(&["a"]))];
     assert!(
-        testing::requests_within(&[start], objects, [no_new_jobs()], A_WHILE, ALL_JOBS).await > 0,
+        testing::count_requests(&[start], objects, [reject_job_creation()], RUN_TIME, JOBS_PATH)
+            .await
+            > 0,
         "one that is gone does not"
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn history_pruning_failure_does_not_block_job_creation() {
-    let objects = [due("c", "Allow", &json!({})), child("a", true)];
-    let documents = [("DELETE /apis/batch/v1/namespaces/n/jobs/a", refusal()), no_new_jobs()];
-    assert!(testing::requests_within(&[start], objects, documents, A_WHILE, ALL_JOBS).await > 0);
+    let objects = [always_due("c", "Allow", &json!({})), child("a", true)];
+    let responses =
+        [("DELETE /apis/batch/v1/namespaces/n/jobs/a", forbidden()), reject_job_creation()];
+    assert!(testing::count_requests(&[start], objects, responses, RUN_TIME, JOBS_PATH).await > 0);
 }
 
 #[tokio::test(start_paused = true)]
 async fn recreated_cron_job_does_not_prune_its_predecessors_jobs() {
-    let objects = [due("c", "Allow", &json!({})), child("a", true), child("b", false)];
-    let documents = [
-        ("/apis/batch/v1/namespaces/n/cronjobs/c", due("anew", "Allow", &json!({}))),
-        no_new_jobs(),
+    let objects = [always_due("c", "Allow", &json!({})), child("a", true), child("b", false)];
+    let responses = [
+        ("/apis/batch/v1/namespaces/n/cronjobs/c", always_due("anew", "Allow", &json!({}))),
+        reject_job_creation(),
     ];
     let path = "/apis/batch/v1/namespaces/n/jobs/a";
-    assert_eq!(testing::requests_within(&[start], objects, documents, A_WHILE, path).await, 0);
+    assert_eq!(testing::count_requests(&[start], objects, responses, RUN_TIME, path).await, 0);
 }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     placement::Placement,
-    plan::{ByNode, Observed, Plan},
+    plan::{Observed, Plan, PodsByNode},
 };
 use crate::{
     context::context,
@@ -34,7 +34,7 @@ use crate::{
     node_lifecycle::Node,
     pod_control::{self, Owner, from_template},
     revisions::{self, REVISION_HASH},
-    run::{self, Reconciled, sooner},
+    run::{self, ReconcileResult, min_delay},
 };
 
 context!(Context reads daemon_sets, controller_revisions, nodes, pods);
@@ -42,7 +42,7 @@ context!(Context reads daemon_sets, controller_revisions, nodes, pods);
 /// Backoff before a node's failed pod is replaced.
 const BACKOFF: Exponential = Exponential::new(Duration::from_secs(1), Duration::from_secs(15 * 60));
 /// Annotation in which the API server records the template's generation.
-const GENERATION: &str = "deprecated.daemonset.template.generation";
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -95,7 +95,7 @@ objects!(DaemonSet);
 
 /// The count and time of the latest pod failures, by DaemonSet UID and node.
 #[derive(Default)]
-struct Failures(Mutex<HashMap<(String, String), NodeFailures>>);
+struct FailedPodBackoff(Mutex<HashMap<(String, String), NodeFailures>>);
 
 #[derive(Clone, Copy)]
 struct NodeFailures {
@@ -103,22 +103,23 @@ struct NodeFailures {
     last_at: Timestamp,
 }
 
-impl Failures {
+impl FailedPodBackoff {
     /// The remaining backoff before the node's failed pod may be deleted.
-    fn backoff(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
+    fn remaining(&self, uid: &str, node: &str, now: Timestamp) -> Option<Duration> {
         let NodeFailures { count, last_at } =
             *self.0.lock().get(&(uid.to_owned(), node.to_owned()))?;
-        let wait = BACKOFF.delay_after(count);
-        let left = SignedDuration::try_from(wait).ok()?.checked_sub(now.duration_since(last_at))?;
-        Duration::try_from(left).ok().filter(|left| !left.is_zero())
+        let delay = BACKOFF.delay_after(count);
+        let remaining =
+            SignedDuration::try_from(delay).ok()?.checked_sub(now.duration_since(last_at))?;
+        Duration::try_from(remaining).ok().filter(|remaining| !remaining.is_zero())
     }
 
     fn record_failure(&self, uid: &str, node: &str, now: Timestamp) {
         let mut failures = self.0.lock();
         // Entries expire after twice the maximum backoff, which resets the count and bounds the
         // map.
-        let old = SignedDuration::try_from(BACKOFF.max * 2).unwrap_or_default();
-        failures.retain(|_, entry| now.duration_since(entry.last_at) < old);
+        let ttl = SignedDuration::try_from(BACKOFF.max * 2).unwrap_or_default();
+        failures.retain(|_, entry| now.duration_since(entry.last_at) < ttl);
         let entry = failures
             .entry((uid.to_owned(), node.to_owned()))
             .or_insert(NodeFailures { count: 0, last_at: now });
@@ -131,26 +132,30 @@ impl Failures {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("daemonset");
     run::enqueue_changed(&context.daemon_sets, &queue);
-    let adopting = Arc::clone(context);
+    let orphan_context = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "DaemonSet", move |pod| {
-        let sets = adopting.daemon_sets.in_namespace(&pod.namespace);
+        let sets = orphan_context.daemon_sets.in_namespace(&pod.namespace);
         let selects = |set: &&Arc<DaemonSet>| {
             set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
         };
         sets.iter().filter(selects).map(|set| set.metadata.key()).collect()
     });
-    let all = Arc::clone(context);
-    let wakes = Arc::clone(&queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
-        let matters = |node: &Node| (node.metadata.labels.clone(), node.spec.taints.clone());
-        if change.old.as_deref().map(matters) != change.new.as_deref().map(matters) {
-            all.daemon_sets.list().iter().for_each(|set| {
-                wakes.add_after(set.metadata.key(), run::batch_period(all.nodes.count()))
+        let scheduling_inputs =
+            |node: &Node| (node.metadata.labels.clone(), node.spec.taints.clone());
+        if change.old.as_deref().map(scheduling_inputs)
+            != change.new.as_deref().map(scheduling_inputs)
+        {
+            handler_context.daemon_sets.list().iter().for_each(|set| {
+                handler_queue
+                    .add_after(set.metadata.key(), run::batch_period(handler_context.nodes.count()))
             });
         }
     });
     let context = Arc::clone(context);
-    let failures = Arc::new(Failures::default());
+    let failures = Arc::new(FailedPodBackoff::default());
     Box::pin(async move {
         run::run(queue, "daemonset", cancel, move |key| {
             reconcile(Arc::clone(&context), Arc::clone(&failures), key)
@@ -159,19 +164,24 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-fn by_node(pods: Vec<Arc<Pod>>) -> ByNode {
-    let mut found = ByNode::new();
+fn group_by_node(pods: Vec<Arc<Pod>>) -> PodsByNode {
+    let mut grouped = PodsByNode::new();
     // Ignore terminal pods that are being deleted: they only await a finalizer.
-    for pod in pods.into_iter().filter(|pod| !(pod.has_ended() && pod.metadata.is_deleted())) {
+    for pod in pods.into_iter().filter(|pod| !(pod.is_terminal() && pod.metadata.is_terminating()))
+    {
         let node = pod.target_node().to_owned();
         if !node.is_empty() {
-            found.entry(node).or_default().push(pod);
+            grouped.entry(node).or_default().push(pod);
         }
     }
-    found
+    grouped
 }
 
-async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKey) -> Reconciled {
+async fn reconcile(
+    context: Arc<Context>,
+    failures: Arc<FailedPodBackoff>,
+    key: ObjectKey,
+) -> ReconcileResult {
     let Some(set) = context.daemon_sets.get(&key.namespace, &key.name) else { return Ok(None) };
     let owner = Owner { key: DAEMON_SETS, meta: &set.metadata };
     let Some(selector) = set.spec.selector.as_ref().filter(|selector| !selector.is_empty()) else {
@@ -179,10 +189,10 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         owner.record_event(&context, EventType::Warning, "SelectingAll", message);
         return Ok(None);
     };
-    if set.metadata.is_deleted() {
+    if set.metadata.is_terminating() {
         return Ok(None);
     }
-    let wait = context.expectations.wait_of(&set.metadata);
+    let expectations_expire_in = context.expectations.time_until_expiry(&set.metadata);
     let collisions = set.status.collision_count;
     let history = revisions::sync(
         &context,
@@ -197,9 +207,13 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
     let Some(history) = history else { return Ok(None) };
     let hash = history.update.metadata.label(REVISION_HASH).to_owned();
     let selects = |pod: &Pod| selector.matches(&pod.metadata.labels);
-    let claim =
-        pod_control::claim(&set.metadata, indexers::near(&context.pods, &set.metadata), selects);
-    let pods = by_node(pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?);
+    let claim = pod_control::claim(
+        &set.metadata,
+        indexers::owned_and_orphaned(&context.pods, &set.metadata),
+        selects,
+    );
+    let pods =
+        group_by_node(pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?);
     let placement = Placement::from_template(&set.spec.template);
     let nodes = context
         .nodes
@@ -207,85 +221,89 @@ async fn reconcile(context: Arc<Context>, failures: Arc<Failures>, key: ObjectKe
         .iter()
         .map(|node| (node.metadata.name.clone(), placement.eligibility(node)))
         .collect();
-    let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
+    let observed = Observed { set: &set, nodes: &nodes, pods: &pods, hash: &hash };
     let now = Timestamp::now();
     let uid = &set.metadata.uid;
-    let plan = if wait.is_some() {
-        Plan { requeue_after: wait, ..Plan::default() }
+    let plan = if expectations_expire_in.is_some() {
+        Plan { requeue_after: expectations_expire_in, ..Plan::default() }
     } else {
-        decide(&seen, &failures, now)
+        decide(&observed, &failures, now)
     };
-    record_ended_pods(&context, owner, &plan);
-    for pod in plan.ended.iter().filter(|pod| pod.status.phase == PodPhase::Failed) {
+    record_terminal_pods(&context, owner, &plan);
+    for pod in plan.terminal.iter().filter(|pod| pod.status.phase == PodPhase::Failed) {
         failures.record_failure(uid, pod.target_node(), now);
     }
-    let acted = act(&context, &set, owner, &plan, &hash).await;
-    let pods = by_node(indexers::owned(&context.pods, &set.metadata));
-    let (mut status, later) =
-        status::status(&Observed { pods: &pods, ..seen }, history.collisions, Timestamp::now());
+    let result = apply_plan(&context, &set, owner, &plan, &hash).await;
+    let pods = group_by_node(indexers::owned(&context.pods, &set.metadata));
+    let (mut status, available_in) =
+        status::status(&Observed { pods: &pods, ..observed }, history.collisions, Timestamp::now());
     let current_status = json!(set.status);
-    if wait.is_some() {
+    if expectations_expire_in.is_some() {
         // The counts are current, but this generation's spec has not been acted on.
         status["observedGeneration"] = current_status["observedGeneration"].clone();
     }
-    let desired = seen.desired_count();
-    let deferred =
-        context.progress.defer(uid, &current_status, &status, desired).filter(|_| acted.is_ok());
+    let desired = observed.desired_count();
+    let deferred = context
+        .status_coalescer
+        .defer(uid, &current_status, &status, desired)
+        .filter(|_| result.is_ok());
     if deferred.is_none() && status::differs(&current_status, &status) {
         let meta = &set.metadata;
         let patch = json!({
             "metadata": { "uid": uid, "resourceVersion": meta.resource_version },
             "status": status,
         });
-        let written = context.client().patch::<()>(
+        let patched = context.client().patch::<()>(
             DAEMON_SETS,
             &key.namespace,
             &key.name,
             Some("status"),
             Patch::Merge(patch),
         );
-        run::ignore_not_found(written.await)?;
+        run::ignore_not_found(patched.await)?;
     }
-    acted?;
-    let live: Vec<_> =
+    result?;
+    let in_use: Vec<_> =
         pods.values().flatten().map(|pod| pod.metadata.label(REVISION_HASH).to_owned()).collect();
-    let live = |one: &revisions::ControllerRevision| {
-        let label = one.metadata.label(REVISION_HASH);
-        label == hash || live.iter().any(|used| used == label)
+    let in_use = |revision: &revisions::ControllerRevision| {
+        let label = revision.metadata.label(REVISION_HASH);
+        label == hash || in_use.iter().any(|used| used == label)
     };
-    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10))
+    revisions::truncate(&context, &history, in_use, set.spec.revision_history_limit.unwrap_or(10))
         .await?;
-    Ok(sooner(plan.requeue_after, sooner(later, deferred)))
+    Ok(min_delay(plan.requeue_after, min_delay(available_in, deferred)))
 }
 
 /// Plans missing and surplus pods first. The rolling update proceeds only if there are none.
-fn decide(seen: &Observed<'_>, failures: &Failures, now: Timestamp) -> Plan {
-    let plan = plan::manage(seen, now, |node| failures.backoff(&seen.set.metadata.uid, node, now));
+fn decide(observed: &Observed<'_>, failures: &FailedPodBackoff, now: Timestamp) -> Plan {
+    let plan = plan::manage(observed, now, |node| {
+        failures.remaining(&observed.set.metadata.uid, node, now)
+    });
     if plan.create.is_empty() && plan.delete.is_empty() {
-        Plan { requeue_after: plan.requeue_after, ..plan::roll(seen, now) }
+        Plan { requeue_after: plan.requeue_after, ..plan::rolling_update(observed, now) }
     } else {
         plan
     }
 }
 
-fn record_ended_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
-    for pod in &plan.ended {
+fn record_terminal_pods(context: &Context, owner: Owner<'_>, plan: &Plan) {
+    for pod in &plan.terminal {
         let meta = &pod.metadata;
         let node = pod.target_node();
-        let (type_, reason, what, verb) = if pod.status.phase == PodPhase::Failed {
+        let (type_, reason, outcome, verb) = if pod.status.phase == PodPhase::Failed {
             (EventType::Warning, "FailedDaemonPod", "failed", "kill")
         } else {
             (EventType::Normal, "SucceededDaemonPod", "succeeded", "delete")
         };
         let message = format!(
-            "Found {what} daemon pod {}/{} on node {node}, will try to {verb} it",
+            "Found {outcome} daemon pod {}/{} on node {node}, will try to {verb} it",
             meta.namespace, meta.name
         );
         owner.record_event(context, type_, reason, message);
     }
 }
 
-async fn act(
+async fn apply_plan(
     context: &Context,
     set: &DaemonSet,
     owner: Owner<'_>,
@@ -295,7 +313,7 @@ async fn act(
     let pod = |node: &String| {
         let mut pod = from_template(&set.spec.template, owner);
         pod["metadata"]["labels"][REVISION_HASH] = json!(hash);
-        let generation = set.metadata.annotation(GENERATION);
+        let generation = set.metadata.annotation(TEMPLATE_GENERATION_ANNOTATION);
         if !generation.is_empty() {
             pod["metadata"]["labels"]["pod-template-generation"] = json!(generation);
         }

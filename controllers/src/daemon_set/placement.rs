@@ -20,7 +20,7 @@ pub struct Placement {
 }
 
 /// Key and effect of the taints that every DaemonSet pod tolerates.
-const TOLERATED: [(&str, &str); 6] = [
+const DEFAULT_TOLERATIONS: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", NO_EXECUTE),
     ("node.kubernetes.io/unreachable", NO_EXECUTE),
     ("node.kubernetes.io/disk-pressure", NO_SCHEDULE),
@@ -29,20 +29,20 @@ const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/unschedulable", NO_SCHEDULE),
 ];
 /// The additional taint that `hostNetwork` pods tolerate.
-const TOLERATED_BY_HOST_NETWORK: (&str, &str) =
+const HOST_NETWORK_TOLERATION: (&str, &str) =
     ("node.kubernetes.io/network-unavailable", NO_SCHEDULE);
 
-fn tolerated(host_network: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
-    TOLERATED.into_iter().chain(host_network.then_some(TOLERATED_BY_HOST_NETWORK))
+fn default_tolerations(host_network: bool) -> impl Iterator<Item = (&'static str, &'static str)> {
+    DEFAULT_TOLERATIONS.into_iter().chain(host_network.then_some(HOST_NETWORK_TOLERATION))
 }
 
 /// A node's eligibility for a DaemonSet's pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Eligibility {
     /// A new pod should be created on the node.
-    pub start: bool,
+    pub should_run: bool,
     /// An existing pod may keep running on the node.
-    pub stay: bool,
+    pub should_continue_running: bool,
 }
 
 impl Placement {
@@ -50,8 +50,9 @@ impl Placement {
     pub fn from_template(template: &Value) -> Self {
         let TemplateSpec { node_name, host_network, mut tolerations, .. } =
             TemplateSpec::from_template(template);
-        tolerations
-            .extend(tolerated(host_network).map(|(key, effect)| Toleration::exists(key, effect)));
+        tolerations.extend(
+            default_tolerations(host_network).map(|(key, effect)| Toleration::exists(key, effect)),
+        );
         let node_name = node_name.filter(|name| !name.is_empty());
         Self { node_name, affinity: RequiredNodeAffinity::of(&template["spec"]), tolerations }
     }
@@ -59,16 +60,18 @@ impl Placement {
     /// Checks a node against the template's node name, affinity and tolerations.
     pub fn eligibility(&self, node: &Node) -> Eligibility {
         let Meta { name, labels, .. } = &node.metadata;
-        if self.node_name.as_ref().is_some_and(|wanted| wanted != name)
+        if self.node_name.as_ref().is_some_and(|required| required != name)
             || !self.affinity.matches(name, labels)
         {
-            return Eligibility { start: false, stay: false };
+            return Eligibility { should_run: false, should_continue_running: false };
         }
         let taints = &node.spec.taints;
-        let start = untolerated(taints, &self.tolerations, &[NO_SCHEDULE, NO_EXECUTE]).is_none();
+        let should_run =
+            untolerated(taints, &self.tolerations, &[NO_SCHEDULE, NO_EXECUTE]).is_none();
         Eligibility {
-            start,
-            stay: start || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none(),
+            should_run,
+            should_continue_running: should_run
+                || untolerated(taints, &self.tolerations, &[NO_EXECUTE]).is_none(),
         }
     }
 }
@@ -78,14 +81,16 @@ impl Placement {
 pub fn pin_to_node(pod: &mut Value, node: &str) {
     let host_network = TemplateSpec::from_template(pod).host_network;
     let mut tolerations = pod["spec"]["tolerations"].as_array().cloned().unwrap_or_default();
-    for (key, effect) in tolerated(host_network) {
+    for (key, effect) in default_tolerations(host_network) {
         let toleration = json!({ "key": key, "operator": "Exists", "effect": effect });
         // Overwrite a matching toleration: its `tolerationSeconds` would get the pod evicted.
-        let is_alike = |own: &&mut Value| {
-            own["key"] == key && own["operator"] == "Exists" && own["effect"] == effect
+        let is_same_taint = |existing: &&mut Value| {
+            existing["key"] == key
+                && existing["operator"] == "Exists"
+                && existing["effect"] == effect
         };
-        for own in tolerations.iter_mut().filter(is_alike) {
-            own.clone_from(&toleration);
+        for existing in tolerations.iter_mut().filter(is_same_taint) {
+            existing.clone_from(&toleration);
         }
         if !tolerations.contains(&toleration) {
             tolerations.push(toleration);
@@ -150,26 +155,30 @@ mod tests {
                 (true, true),
             ),
         ];
-        for (spec, taints, (start, stay)) in cases {
-            let found = Placement::from_template(&json!({ "spec": spec }))
+        for (spec, taints, (should_run, should_continue_running)) in cases {
+            let actual = Placement::from_template(&json!({ "spec": spec }))
                 .eligibility(&node("n", taints.clone()));
-            assert_eq!(found, Eligibility { start, stay }, "{spec} {taints}");
+            assert_eq!(
+                actual,
+                Eligibility { should_run, should_continue_running },
+                "{spec} {taints}"
+            );
         }
     }
 
     #[test]
     fn unreachable_toleration_overrides_template_toleration_seconds() {
-        let for_ever = json!({
+        let unlimited = json!({
             "key": "node.kubernetes.io/unreachable",
             "operator": "Exists",
             "effect": "NoExecute",
         });
-        let mut for_a_time = for_ever.clone();
-        for_a_time["tolerationSeconds"] = json!(300);
-        let mut pod = json!({"spec": {"tolerations": [for_a_time]}});
+        let mut limited = unlimited.clone();
+        limited["tolerationSeconds"] = json!(300);
+        let mut pod = json!({"spec": {"tolerations": [limited]}});
         pin_to_node(&mut pod, "n");
-        assert_eq!(pod["spec"]["tolerations"][0], for_ever);
-        assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), TOLERATED.len());
+        assert_eq!(pod["spec"]["tolerations"][0], unlimited);
+        assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), DEFAULT_TOLERATIONS.len());
     }
 
     #[test]
@@ -186,11 +195,11 @@ mod tests {
             },
         });
         pin_to_node(&mut pod, "n");
-        let aimed: crate::model::Pod = serde_json::from_value(pod.clone()).unwrap();
-        assert_eq!(aimed.target_node(), "n");
-        assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), TOLERATED.len());
-        let again = pod.clone();
+        let pinned: crate::model::Pod = serde_json::from_value(pod.clone()).unwrap();
+        assert_eq!(pinned.target_node(), "n");
+        assert_eq!(pod["spec"]["tolerations"].as_array().unwrap().len(), DEFAULT_TOLERATIONS.len());
+        let before = pod.clone();
         pin_to_node(&mut pod, "n");
-        assert_eq!(pod, again);
+        assert_eq!(pod, before);
     }
 }

@@ -21,9 +21,10 @@ fn rolling(rolling: Value) -> DaemonSet {
 /// Parses `name@node:hash`. Suffixes: `+` ready, `!` failed, `-` being deleted, `?` not bound yet.
 fn pod(text: &str) -> Arc<Pod> {
     let (name, rest) = text.split_once('@').unwrap();
-    let marks = rest.trim_start_matches(|letter: char| letter.is_alphanumeric() || letter == ':');
-    let (node, hash) = rest[..rest.len() - marks.len()].split_once(':').unwrap();
-    let has = |mark: char| marks.contains(mark);
+    let flags =
+        rest.trim_start_matches(|character: char| character.is_alphanumeric() || character == ':');
+    let (node, hash) = rest[..rest.len() - flags.len()].split_once(':').unwrap();
+    let has = |flag: char| flags.contains(flag);
     let mut pod = json!({
         "metadata": {"name": name, "uid": name, "labels": {REVISION_HASH: hash}},
         "spec": {"nodeName": node},
@@ -48,14 +49,16 @@ fn pod(text: &str) -> Arc<Pod> {
 
 fn nodes(names: &str) -> BTreeMap<String, Eligibility> {
     let eligibility = |name: &str| match name.strip_suffix('x') {
-        Some(name) => (name.to_owned(), Eligibility { start: false, stay: false }),
-        None => (name.to_owned(), Eligibility { start: true, stay: true }),
+        Some(name) => {
+            (name.to_owned(), Eligibility { should_run: false, should_continue_running: false })
+        }
+        None => (name.to_owned(), Eligibility { should_run: true, should_continue_running: true }),
     };
     names.split(' ').map(eligibility).collect()
 }
 
-fn pods(texts: &str) -> ByNode {
-    by_node(texts.split(' ').filter(|text| !text.is_empty()).map(pod).collect())
+fn pods(texts: &str) -> PodsByNode {
+    group_by_node(texts.split(' ').filter(|text| !text.is_empty()).map(pod).collect())
 }
 
 fn now() -> Timestamp {
@@ -79,12 +82,12 @@ fn each_eligible_node_gets_exactly_one_pod() {
         ("a", "p@a:1+ q@z:1?", "+ -q"),
         ("a", "p@a:1+ q@z:1", "+ -"),
     ];
-    for (names, existing, wanted) in cases {
+    for (names, existing, expected) in cases {
         let set = rolling(json!({}));
         let nodes = nodes(names);
         let pods = pods(existing);
-        let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
-        assert_eq!(show(&manage(&seen, now(), |_| None)), wanted, "{names} | {existing}");
+        let observed = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
+        assert_eq!(show(&manage(&observed, now(), |_| None)), expected, "{names} | {existing}");
     }
 }
 
@@ -93,50 +96,60 @@ fn repeatedly_failing_pod_is_replaced_with_backoff() {
     let set = rolling(json!({}));
     let nodes = nodes("a");
     let pods = pods("p@a:1!");
-    let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
-    let plan = manage(&seen, now(), |_| Some(Duration::from_secs(4)));
+    let observed = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
+    let plan = manage(&observed, now(), |_| Some(Duration::from_secs(4)));
     assert_eq!((show(&plan), plan.requeue_after), ("+ -".to_owned(), Some(Duration::from_secs(4))));
-    let failures = Failures::default();
-    assert_eq!(failures.backoff("ds", "a", now()), None);
+    let failures = FailedPodBackoff::default();
+    assert_eq!(failures.remaining("ds", "a", now()), None);
     failures.record_failure("ds", "a", now());
     failures.record_failure("ds", "a", now());
-    assert_eq!(failures.backoff("ds", "a", now()), Some(Duration::from_secs(2)));
+    assert_eq!(failures.remaining("ds", "a", now()), Some(Duration::from_secs(2)));
 }
 
 #[test]
 fn rolling_update_respects_max_unavailable_and_max_surge() {
-    let one = json!({"maxUnavailable": 1});
+    let one_unavailable = json!({"maxUnavailable": 1});
     let surge = json!({"maxSurge": 1, "maxUnavailable": 0});
     let cases = [
-        (&one, "a b c", "p@a:0+ q@b:0+ r@c:0+", "+ -p"),
-        (&one, "a b c", "p@a:1 q@b:0+ r@c:0+", "+ -"),
-        (&one, "a b c", "p@a:1+ q@b:0+ r@c:0+", "+ -q"),
-        (&one, "a b", "p@a:0 q@b:0+", "+ -p"),
-        (&one, "a b", "p@a:1- q@b:0+", "+ -"),
+        (&one_unavailable, "a b c", "p@a:0+ q@b:0+ r@c:0+", "+ -p"),
+        (&one_unavailable, "a b c", "p@a:1 q@b:0+ r@c:0+", "+ -"),
+        (&one_unavailable, "a b c", "p@a:1+ q@b:0+ r@c:0+", "+ -q"),
+        (&one_unavailable, "a b", "p@a:0 q@b:0+", "+ -p"),
+        (&one_unavailable, "a b", "p@a:1- q@b:0+", "+ -"),
         (&surge, "a b", "p@a:0+ q@b:0+", "+a -"),
         (&surge, "a b", "p@a:0+ n@a:1 q@b:0+", "+ -"),
         (&surge, "a b", "p@a:0+ n@a:1+ q@b:0+", "+b -p"),
         (&surge, "a b", "p@a:0 q@b:0+", "+a,b -"),
     ];
-    for (strategy, names, existing, wanted) in cases {
+    for (strategy, names, existing, expected) in cases {
         let set = rolling(strategy.clone());
         let nodes = nodes(names);
         let pods = pods(existing);
-        let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
-        assert_eq!(show(&roll(&seen, now())), wanted, "{strategy} {names} | {existing}");
+        let observed = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
+        assert_eq!(
+            show(&rolling_update(&observed, now())),
+            expected,
+            "{strategy} {names} | {existing}"
+        );
     }
     let set = set(json!({"type": "OnDelete"}));
     let nodes = nodes("a");
     let pods = pods("p@a:0+");
     assert_eq!(
-        show(&roll(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, now())),
+        show(&rolling_update(
+            &Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" },
+            now()
+        )),
         "+ -"
     );
 }
 
 #[test]
 fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
-    let nodes = BTreeMap::from([("a".to_owned(), Eligibility { start: false, stay: true })]);
+    let nodes = BTreeMap::from([(
+        "a".to_owned(),
+        Eligibility { should_run: false, should_continue_running: true },
+    )]);
     let surge = json!({"maxSurge": "10%", "maxUnavailable": 0});
     let cases = [
         (json!({"maxUnavailable": "10%"}), "p@a:0+"),
@@ -146,9 +159,9 @@ fn percentage_limits_delete_no_pod_when_no_node_is_eligible() {
     for (strategy, existing) in cases {
         let set = rolling(strategy);
         let pods = pods(existing);
-        let seen = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
+        let observed = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" };
         assert_eq!(
-            [show(&manage(&seen, now(), |_| None)), show(&roll(&seen, now()))],
+            [show(&manage(&observed, now(), |_| None)), show(&rolling_update(&observed, now()))],
             ["+ -", "+ -"],
             "{existing}"
         );
@@ -160,14 +173,14 @@ fn status_counts_scheduled_ready_and_updated_nodes() {
     let set = rolling(json!({}));
     let nodes = nodes("a b c dx");
     let pods = pods("p@a:1+ q@b:0 r@d:1+");
-    let (found, _) =
+    let (actual, _) =
         status(&Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1" }, 0, now());
-    let count = |name: &str| found[name].as_i64();
+    let count = |name: &str| actual[name].as_i64();
     assert_eq!(
         (count("desiredNumberScheduled"), count("currentNumberScheduled")),
         (Some(3), Some(2))
     );
     assert_eq!((count("numberMisscheduled"), count("numberReady")), (Some(1), Some(1)));
     assert_eq!((count("updatedNumberScheduled"), count("numberUnavailable")), (Some(1), Some(2)));
-    assert!(status::differs(&Value::Null, &found) && !status::differs(&found, &found));
+    assert!(status::differs(&Value::Null, &actual) && !status::differs(&actual, &actual));
 }

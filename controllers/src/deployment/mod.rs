@@ -25,7 +25,7 @@ use crate::{
     indexers,
     model::{Selector, Workload},
     pod_control::{self, Owner},
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
 };
 
 context!(Context reads deployments, replica_sets, pods);
@@ -35,41 +35,43 @@ pub const REVISION: &str = "deployment.kubernetes.io/revision";
 /// Annotation with a ReplicaSet's previous revision numbers.
 pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 /// Annotation with the Deployment's `spec.replicas` when the ReplicaSet was last scaled.
-pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// Annotation with the value of `DESIRED` plus `maxSurge`.
-pub const MAXIMUM: &str = "deployment.kubernetes.io/max-replicas";
+pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+/// Annotation with the value of `DESIRED_REPLICAS` plus `maxSurge`.
+pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 /// Label that distinguishes a Deployment's pod templates.
-pub const HASH: &str = "pod-template-hash";
+pub const POD_TEMPLATE_HASH: &str = "pod-template-hash";
 
 /// Starts the Deployment controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("deployment");
     run::enqueue_changed(&context.deployments, &queue);
-    let adopting = Arc::clone(context);
+    let orphan_context = Arc::clone(context);
     run::enqueue_owner(&context.replica_sets, &queue, "Deployment", move |set| {
-        let deployments = adopting.deployments.in_namespace(&set.namespace);
+        let deployments = orphan_context.deployments.in_namespace(&set.namespace);
         deployments
             .iter()
-            .filter(|one| one.selects(&set.labels))
-            .map(|one| one.metadata.key())
+            .filter(|deployment| deployment.selects(&set.labels))
+            .map(|deployment| deployment.metadata.key())
             .collect()
     });
     // The Recreate strategy waits for pods to terminate, and automatic rollback counts restarts.
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
         let Some(pod) = change.new.as_ref().or(change.old.as_ref()) else { return };
         let Some(owner) = pod.metadata.controller().filter(|owner| owner.kind == REPLICA_SETS.kind)
         else {
             return;
         };
-        let gone = change.new.is_none() || pod.has_ended();
-        let crashes = pod.restarts() > 0;
-        if let Some(set) =
-            all.replica_sets.get(&change.key.namespace, &owner.name).filter(|_| gone || crashes)
-            && let Some(above) = set.metadata.controller()
+        let has_stopped = change.new.is_none() || pod.is_terminal();
+        let has_restarted = pod.restarts() > 0;
+        if let Some(set) = handler_context
+            .replica_sets
+            .get(&change.key.namespace, &owner.name)
+            .filter(|_| has_stopped || has_restarted)
+            && let Some(set_owner) = set.metadata.controller()
         {
-            add.add(ObjectKey::new(change.key.namespace.clone(), above.name.clone()));
+            handler_queue.add(ObjectKey::new(change.key.namespace.clone(), set_owner.name.clone()));
         }
     });
     run::controller(context, &queue, "deployment", cancel, reconcile)
@@ -79,16 +81,16 @@ fn revision(set: &Workload) -> i64 {
     set.metadata.annotation(REVISION).parse().unwrap_or(0)
 }
 
-fn member(set: &Workload) -> ReplicaCounts {
-    let most = set.metadata.annotation(MAXIMUM).parse().unwrap_or(0);
+fn replica_counts(set: &Workload) -> ReplicaCounts {
+    let max_replicas = set.metadata.annotation(MAX_REPLICAS).parse().unwrap_or(0);
     ReplicaCounts {
         replicas: set.spec.replicas,
         available: set.status.available_replicas,
-        max_replicas: most,
+        max_replicas: max_replicas,
     }
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(deployment) = context.deployments.get(&key.namespace, &key.name) else {
         return Ok(None);
     };
@@ -98,32 +100,33 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         owner.record_event(&context, EventType::Warning, "SelectingAll", message);
         return Ok(None);
     }
-    let near = indexers::near(&context.replica_sets, &deployment.metadata);
-    let claim = pod_control::claim(&deployment.metadata, near, |set: &Workload| {
+    let candidates = indexers::owned_and_orphaned(&context.replica_sets, &deployment.metadata);
+    let claim = pod_control::claim(&deployment.metadata, candidates, |set: &Workload| {
         deployment.selects(&set.metadata.labels)
     });
     let mut sets =
         pod_control::adopt_and_release(&context, owner, REPLICA_SETS, claim, &[]).await?;
     sets.sort_by_key(|set| (set.metadata.creation_timestamp, set.metadata.name.clone()));
     // If several ReplicaSets match the template, use the oldest.
-    let new =
-        sets.iter().position(|set| template::same(&set.spec.template, &deployment.spec.template));
+    let new = sets.iter().position(|set| {
+        template::equal_ignoring_hash(&set.spec.template, &deployment.spec.template)
+    });
     let new = new.map(|index| sets.remove(index));
     let mut rollout = Rollout { context: &context, deployment: &deployment, new, old: sets };
-    if deployment.metadata.is_deleted() {
-        return rollout.report().await;
+    if deployment.metadata.is_terminating() {
+        return rollout.sync_status().await;
     }
     // Record health first: the rollout may scale down a healthy revision, and a client may replace
     // it as soon as the status is written.
     rollout.record_health().await?;
-    match rollout.roll().await {
+    match rollout.advance().await {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
-        rolled => rolled?,
+        result => result?,
     }
-    let again = rollout.report().await?;
-    let poll = rollout.undo().await?;
+    let requeue_after = rollout.sync_status().await?;
+    let poll_after = rollout.roll_back_if_failed().await?;
     rollout.prune_history().await?;
-    Ok(run::sooner(again, poll))
+    Ok(run::min_delay(requeue_after, poll_after))
 }
 
 #[cfg(test)]
@@ -182,7 +185,7 @@ mod tests {
     async fn paused_deployment_updates_revision_after_rollback() {
         let objects = rolled_back(&json!({"paused": true}));
         let is_third = |object: &Value| object["metadata"]["annotations"][REVISION] == "3";
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             objects,
             [],
@@ -197,11 +200,11 @@ mod tests {
         for (replicas, is_reported) in [(2, true), (0, false)] {
             let deployment = rolled_back(&json!({"replicas": replicas})).swap_remove(0);
             let hash = template::hash(&deployment["spec"]["template"], 0);
-            let words = format!("Scaled up replica set web-{hash} from 0 to {replicas}");
+            let message = format!("Scaled up replica set web-{hash} from 0 to {replicas}");
             assert_eq!(
-                testing::records_event(&[start], [deployment], &words).await,
+                testing::records_event(&[start], [deployment], &message).await,
                 is_reported,
-                "{words}"
+                "{message}"
             );
         }
     }
@@ -223,25 +226,25 @@ mod tests {
             "metadata": metadata,
             "spec": spec,
         });
-        let refusal = json!({
+        let rejection = json!({
             "kind": "Status",
             "status": "Failure",
             "code": 403,
             "reason": "Forbidden",
             "message": "exceeded quota",
         });
-        let says_why = |deployment: &Value| {
+        let has_reason = |deployment: &Value| {
             let condition = &deployment["status"]["conditions"][0];
             let message = condition["message"].as_str().unwrap_or_default();
             condition["reason"] == "ReplicaSetCreateError" && message.ends_with("exceeded quota")
         };
-        let documents = [("/apis/apps/v1/namespaces/n/replicasets", refusal)];
-        testing::work_until_changed(
+        let responses = [("/apis/apps/v1/namespaces/n/replicasets", rejection)];
+        testing::run_until_object_matches(
             &[start],
             [deployment],
-            documents,
+            responses,
             ("apps/v1/deployments", "n/web"),
-            says_why,
+            has_reason,
         )
         .await;
     }
@@ -251,22 +254,22 @@ mod tests {
         let mut deployment = rolled_back(&json!({})).swap_remove(0);
         deployment["metadata"]["name"] = json!("a".repeat(253));
         let hash = template::hash(&deployment["spec"]["template"], 0);
-        let words = format!("Scaled up replica set {}-{hash} from 0 to 1", "a".repeat(242));
-        assert!(testing::records_event(&[start], [deployment], &words).await);
+        let message = format!("Scaled up replica set {}-{hash} from 0 to 1", "a".repeat(242));
+        assert!(testing::records_event(&[start], [deployment], &message).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn recreate_waits_until_old_replica_set_reports_no_pods() {
-        for (counted, made) in [(1, 0), (0, 1)] {
+        for (replicas_in_status, creates) in [(1, 0), (0, 1)] {
             let mut objects = rolled_back(&json!({"strategy": {"type": "Recreate"}}));
             objects.remove(1);
-            objects[1]["status"] = json!({"replicas": counted});
+            objects[1]["status"] = json!({"replicas": replicas_in_status});
             let time = std::time::Duration::from_secs(3);
             let path = "/apis/apps/v1/namespaces/n/replicasets";
             assert_eq!(
-                testing::requests_within(&[start], objects, [], time, path).await,
-                made,
-                "{counted}"
+                testing::count_requests(&[start], objects, [], time, path).await,
+                creates,
+                "{replicas_in_status}"
             );
         }
     }

@@ -52,32 +52,32 @@ pub fn new_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -
     if new.replicas >= bounds.replicas {
         return bounds.replicas;
     }
-    let all = new.replicas + old.iter().map(|set| set.replicas).sum::<i64>();
-    let room = (bounds.replicas + bounds.surge - all).max(0);
-    new.replicas + room.min(bounds.replicas - new.replicas)
+    let total = new.replicas + old.iter().map(|set| set.replicas).sum::<i64>();
+    let headroom = (bounds.replicas + bounds.surge - total).max(0);
+    new.replicas + headroom.min(bounds.replicas - new.replicas)
 }
 
 /// The next replica counts of the old ReplicaSets, in the order of `old`. Unavailable pods are
 /// removed first.
 pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -> Vec<i64> {
     let mut replicas: Vec<i64> = old.iter().map(|set| set.replicas).collect();
-    let all = new.replicas + replicas.iter().sum::<i64>();
-    let least = bounds.replicas - bounds.unavailable;
+    let total = new.replicas + replicas.iter().sum::<i64>();
+    let min_available = bounds.replicas - bounds.unavailable;
     let new_unavailable = new.replicas - new.available;
-    let mut budget = (all - least - new_unavailable).max(0);
+    let mut budget = (total - min_available - new_unavailable).max(0);
     for (set, replicas) in old.iter().zip(&mut replicas) {
-        let broken = (*replicas - set.available).max(0).min(budget);
-        *replicas -= broken;
-        budget -= broken;
+        let unhealthy = (*replicas - set.available).max(0).min(budget);
+        *replicas -= unhealthy;
+        budget -= unhealthy;
     }
     // The status of a ReplicaSet that was just scaled down still counts the pods to be deleted.
     let available =
         new.available + old.iter().map(|set| set.available.min(set.replicas)).sum::<i64>();
-    let mut budget = (available - least).max(0);
+    let mut budget = (available - min_available).max(0);
     for (set, replicas) in old.iter().zip(&mut replicas) {
         // Only available pods are removed in this step.
-        let working = (*replicas).min(set.available.max(0));
-        let surplus = working.min(budget);
+        let healthy = (*replicas).min(set.available.max(0));
+        let surplus = healthy.min(budget);
         *replicas -= surplus;
         budget -= surplus;
     }
@@ -86,7 +86,11 @@ pub fn old_replicas(bounds: Bounds, new: ReplicaCounts, old: &[ReplicaCounts]) -
 
 /// Proportional scaling: the replica counts of all ReplicaSets after `spec.replicas` changed during
 /// a rollout.
-pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize>) -> Vec<i64> {
+pub fn proportional_replicas(
+    bounds: Bounds,
+    sets: &[ReplicaCounts],
+    newest: Option<usize>,
+) -> Vec<i64> {
     let mut replicas: Vec<i64> = sets.iter().map(|set| set.replicas).collect();
     let active: Vec<usize> = (0..sets.len()).filter(|index| sets[*index].replicas > 0).collect();
     if active.len() <= 1 {
@@ -103,9 +107,9 @@ pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize
         others.for_each(|(_, replicas)| *replicas = 0);
         return replicas;
     }
-    let all: i64 = replicas.iter().sum();
+    let total: i64 = replicas.iter().sum();
     let allowed = if bounds.replicas > 0 { bounds.replicas + bounds.surge } else { 0 };
-    let change = allowed - all;
+    let change = allowed - total;
     if change == 0 {
         return replicas;
     }
@@ -120,9 +124,9 @@ pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize
     let mut changed = 0;
     for index in &order {
         let set = sets[*index];
-        let left = change - changed;
-        let share = share(set, bounds, all);
-        let share = if change > 0 { share.min(left) } else { share.max(left) };
+        let remaining = change - changed;
+        let share = proportional_change(set, bounds, total);
+        let share = if change > 0 { share.min(remaining) } else { share.max(remaining) };
         replicas[*index] += share;
         changed += share;
     }
@@ -134,16 +138,17 @@ pub fn proportional(bounds: Bounds, sets: &[ReplicaCounts], newest: Option<usize
 }
 
 /// The replica change that preserves a ReplicaSet's share of the total.
-fn share(set: ReplicaCounts, bounds: Bounds, all: i64) -> i64 {
+fn proportional_change(set: ReplicaCounts, bounds: Bounds, total: i64) -> i64 {
     if bounds.replicas == 0 {
         return -set.replicas;
     }
-    let before = if set.max_replicas > 0 { set.max_replicas } else { all };
-    if before == 0 {
+    let previous_max = if set.max_replicas > 0 { set.max_replicas } else { total };
+    if previous_max == 0 {
         return 0;
     }
     // Halves are rounded up.
-    (2 * set.replicas * (bounds.replicas + bounds.surge) + before) / (2 * before) - set.replicas
+    (2 * set.replicas * (bounds.replicas + bounds.surge) + previous_max) / (2 * previous_max)
+        - set.replicas
 }
 
 #[cfg(test)]
@@ -194,7 +199,7 @@ mod tests {
     fn scaling_is_distributed_proportionally_across_active_replica_sets() {
         let bounds = Bounds { replicas: 8, surge: 2, unavailable: 2 };
         assert_eq!(
-            proportional(
+            proportional_replicas(
                 bounds,
                 &[
                     ReplicaCounts::default(),
@@ -208,32 +213,32 @@ mod tests {
         let old = ReplicaCounts { replicas: 8, available: 8, max_replicas: 13 };
         let new = ReplicaCounts { replicas: 5, available: 0, max_replicas: 13 };
         assert_eq!(
-            proportional(bounds, &[old, new], Some(1)),
+            proportional_replicas(bounds, &[old, new], Some(1)),
             [20, 13],
             "in the middle of a rollout"
         );
         let bounds = Bounds { replicas: 0, ..bounds };
-        assert_eq!(proportional(bounds, &[old, new], Some(1)), [0, 0]);
+        assert_eq!(proportional_replicas(bounds, &[old, new], Some(1)), [0, 0]);
     }
 
     #[test]
     fn scaling_from_zero_uses_the_newest_replica_set() {
         let bounds = Bounds { replicas: 3, surge: 1, unavailable: 0 };
         assert_eq!(
-            proportional(bounds, &[ReplicaCounts::default(); 2], None),
+            proportional_replicas(bounds, &[ReplicaCounts::default(); 2], None),
             [0, 3],
             "that of the present template is still to be made"
         );
-        assert_eq!(proportional(bounds, &[], None), [0; 0]);
+        assert_eq!(proportional_replicas(bounds, &[], None), [0; 0]);
     }
 
     proptest! {
         #[test]
-        fn rollout_respects_its_bounds_and_completes(replicas in 1_i64..30, surge in 0_i64..10, unavailable in 0_i64..10, broken in 0_i64..5) {
+        fn rollout_respects_its_bounds_and_completes(replicas in 1_i64..30, surge in 0_i64..10, unavailable in 0_i64..10, unhealthy in 0_i64..5) {
             let unavailable = if surge == 0 && unavailable == 0 { 1 } else { unavailable.min(replicas) };
             let bounds = Bounds { replicas, surge, unavailable };
             let mut new = ReplicaCounts::default();
-            let mut old = ReplicaCounts { replicas, available: (replicas - broken).max(0), max_replicas: 0 };
+            let mut old = ReplicaCounts { replicas, available: (replicas - unhealthy).max(0), max_replicas: 0 };
             let before = old.available;
             for _ in 0..200 {
                 new.replicas = new_replicas(bounds, new, &[old]);
@@ -254,9 +259,9 @@ mod tests {
         #[test]
         fn proportional_scaling_sums_to_replicas_plus_surge(replicas in 1_i64..50, surge in 0_i64..5, first in 1_i64..20, second in 1_i64..20) {
             let bounds = Bounds { replicas, surge, unavailable: 0 };
-            let member = |replicas| ReplicaCounts { replicas, available: 0, max_replicas: 0 };
-            let sets = [member(first), member(second)];
-            let scaled = proportional(bounds, &sets, Some(1));
+            let replica_counts = |replicas| ReplicaCounts { replicas, available: 0, max_replicas: 0 };
+            let sets = [replica_counts(first), replica_counts(second)];
+            let scaled = proportional_replicas(bounds, &sets, Some(1));
             prop_assert_eq!(scaled.iter().sum::<i64>(), replicas + surge);
             prop_assert!(scaled.iter().all(|replicas| *replicas >= 0));
         }

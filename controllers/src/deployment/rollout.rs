@@ -9,7 +9,7 @@ use kontiki_client::{DeleteOptions, Error, Patch, events::EventType};
 use serde_json::{Value, json};
 
 use super::{
-    DESIRED, MAXIMUM, REVISION, REVISION_HISTORY, member, revision, rollback,
+    DESIRED_REPLICAS, MAX_REPLICAS, REVISION, REVISION_HISTORY, replica_counts, revision, rollback,
     rolling::{self, Bounds},
     status, template,
 };
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Maximum length of the revision history annotation, in bytes.
-const HISTORY_MAX: usize = 2000;
+const HISTORY_BYTES_MAX: usize = 2000;
 
 /// A Deployment and its ReplicaSets during one sync.
 pub struct Rollout<'a> {
@@ -35,12 +35,12 @@ pub struct Rollout<'a> {
     pub old: Vec<Arc<Workload>>,
 }
 
-fn desired(set: &Workload) -> Option<i64> {
-    set.metadata.annotations.get(DESIRED).and_then(|text| text.parse().ok())
+fn desired_replicas(set: &Workload) -> Option<i64> {
+    set.metadata.annotations.get(DESIRED_REPLICAS).and_then(|text| text.parse().ok())
 }
 
 /// Patches a ReplicaSet unless it has changed, and waits until the informer cache has the result.
-pub async fn patch_set(
+pub async fn patch_replica_set(
     context: &Context,
     set: &Workload,
     mut patch: Value,
@@ -51,9 +51,12 @@ pub async fn patch_set(
         .client()
         .patch(REPLICA_SETS, &meta.namespace, &meta.name, None, Patch::Merge(patch))
         .await?;
-    let moved = |now: &Workload| now.metadata.resource_version != meta.resource_version;
+    let is_updated = |cached: &Workload| cached.metadata.resource_version != meta.resource_version;
     wait_for_cache(|| {
-        context.replica_sets.get(&meta.namespace, &meta.name).is_none_or(|now| moved(&now))
+        context
+            .replica_sets
+            .get(&meta.namespace, &meta.name)
+            .is_none_or(|cached| is_updated(&cached))
     })
     .await;
     Ok(Arc::new(patched))
@@ -69,28 +72,28 @@ impl Rollout<'_> {
     }
 
     /// Performs the next step of the rollout.
-    pub async fn roll(&mut self) -> Result<(), Error> {
+    pub async fn advance(&mut self) -> Result<(), Error> {
         let bounds = self.bounds();
         if let Some(new) = self.new.clone() {
             // Sync the revision even while the Deployment is paused or waiting for old pods to
             // terminate.
             self.sync_new_replica_set(&new, self.next_revision()).await?;
         }
-        if self.deployment.spec.paused || self.is_scaled(bounds) {
-            return self.scale_in_proportion(bounds).await;
+        if self.deployment.spec.paused || self.is_scaling_event(bounds) {
+            return self.scale_proportionally(bounds).await;
         }
         if self.deployment.spec.strategy.r#type == StrategyType::Recreate {
             return self.recreate().await;
         }
-        self.ensure_new(bounds).await?;
+        self.ensure_new_replica_set(bounds).await?;
         let Some(new) = self.new.clone() else { return Ok(()) };
-        let old: Vec<_> = self.old.iter().map(|set| member(set)).collect();
-        let grown = rolling::new_replicas(bounds, member(&new), &old);
-        if grown != new.spec.replicas {
-            return self.scale(&new, grown, bounds).await;
+        let old: Vec<_> = self.old.iter().map(|set| replica_counts(set)).collect();
+        let new_replicas = rolling::new_replicas(bounds, replica_counts(&new), &old);
+        if new_replicas != new.spec.replicas {
+            return self.scale(&new, new_replicas, bounds).await;
         }
         for (set, replicas) in
-            self.old.clone().iter().zip(rolling::old_replicas(bounds, member(&new), &old))
+            self.old.clone().iter().zip(rolling::old_replicas(bounds, replica_counts(&new), &old))
         {
             if replicas != set.spec.replicas {
                 self.scale(set, replicas, bounds).await?;
@@ -100,22 +103,24 @@ impl Rollout<'_> {
     }
 
     /// Whether `spec.replicas` has changed since an active ReplicaSet was last scaled.
-    fn is_scaled(&self, bounds: Bounds) -> bool {
+    fn is_scaling_event(&self, bounds: Bounds) -> bool {
         let mut active = self.old.iter().chain(&self.new).filter(|set| set.spec.replicas > 0);
-        active.any(|set| desired(set).is_some_and(|desired| desired != bounds.replicas))
+        active.any(|set| desired_replicas(set).is_some_and(|desired| desired != bounds.replicas))
     }
 
-    async fn scale_in_proportion(&mut self, bounds: Bounds) -> Result<(), Error> {
+    async fn scale_proportionally(&mut self, bounds: Bounds) -> Result<(), Error> {
         let sets: Vec<_> = self.old.iter().chain(&self.new).cloned().collect();
         let active = sets.iter().filter(|set| set.spec.replicas > 0).count();
         if active > 1 && self.deployment.spec.strategy.r#type == StrategyType::Recreate {
             return Ok(());
         }
         let newest = self.new.is_some().then(|| sets.len() - 1);
-        let members: Vec<_> = sets.iter().map(|set| member(set)).collect();
-        for (set, replicas) in sets.iter().zip(rolling::proportional(bounds, &members, newest)) {
+        let counts: Vec<_> = sets.iter().map(|set| replica_counts(set)).collect();
+        for (set, replicas) in
+            sets.iter().zip(rolling::proportional_replicas(bounds, &counts, newest))
+        {
             if replicas != set.spec.replicas
-                || (set.spec.replicas > 0 && desired(set) != Some(bounds.replicas))
+                || (set.spec.replicas > 0 && desired_replicas(set) != Some(bounds.replicas))
             {
                 self.scale(set, replicas, bounds).await?;
             }
@@ -126,19 +131,21 @@ impl Rollout<'_> {
     /// The Recreate strategy: all old pods terminate before any new one is created.
     async fn recreate(&mut self) -> Result<(), Error> {
         let bounds = self.bounds();
-        let mut shrunk = false;
+        let mut scaled_down = false;
         for set in self.old.clone().iter().filter(|set| set.spec.replicas > 0) {
             self.scale(set, 0, bounds).await?;
-            shrunk = true;
+            scaled_down = true;
         }
-        let alive = |set: &Arc<Workload>| {
-            indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.has_ended())
+        let has_running_pods = |set: &Arc<Workload>| {
+            indexers::owned(&self.context.pods, &set.metadata).iter().any(|pod| !pod.is_terminal())
         };
         // A ReplicaSet's status may count pods that are not in the pod cache yet.
-        if shrunk || self.old.iter().any(|set| set.status.replicas > 0 || alive(set)) {
+        if scaled_down
+            || self.old.iter().any(|set| set.status.replicas > 0 || has_running_pods(set))
+        {
             return Ok(());
         }
-        self.ensure_new(bounds).await?;
+        self.ensure_new_replica_set(bounds).await?;
         match self.new.clone() {
             Some(new) if new.spec.replicas != bounds.replicas => {
                 self.scale(&new, bounds.replicas, bounds).await
@@ -153,7 +160,7 @@ impl Rollout<'_> {
     }
 
     /// Creates the ReplicaSet for the current template if it does not exist.
-    async fn ensure_new(&mut self, bounds: Bounds) -> Result<(), Error> {
+    async fn ensure_new_replica_set(&mut self, bounds: Bounds) -> Result<(), Error> {
         if self.new.is_none() {
             self.create_replica_set(self.next_revision(), bounds).await
         } else {
@@ -164,40 +171,40 @@ impl Rollout<'_> {
     /// Syncs an existing ReplicaSet's revision, annotations and `minReadySeconds` with the
     /// Deployment.
     async fn sync_new_replica_set(&mut self, new: &Arc<Workload>, next: i64) -> Result<(), Error> {
-        let own = &new.metadata.annotations;
+        let existing = &new.metadata.annotations;
         let mut annotations = template::inherited_annotations(&self.deployment.metadata);
-        let number = revision(new);
-        if number < next {
+        let current_revision = revision(new);
+        if current_revision < next {
             annotations.insert(REVISION.to_owned(), next.to_string());
-            if number > 0 {
+            if current_revision > 0 {
                 let history = new.metadata.annotation(REVISION_HISTORY);
                 let mut history = if history.is_empty() {
-                    number.to_string()
+                    current_revision.to_string()
                 } else {
-                    format!("{history},{number}")
+                    format!("{history},{current_revision}")
                 };
-                while history.len() > HISTORY_MAX {
+                while history.len() > HISTORY_BYTES_MAX {
                     let Some((_, rest)) = history.split_once(',') else { break };
                     history = rest.to_owned();
                 }
                 annotations.insert(REVISION_HISTORY.to_owned(), history);
             }
         }
-        annotations.retain(|name, value| own.get(name) != Some(value));
+        annotations.retain(|name, value| existing.get(name) != Some(value));
         let seconds = self.deployment.spec.min_ready_seconds;
         if !annotations.is_empty() || new.spec.min_ready_seconds != seconds {
             let patch = json!({
                 "metadata": { "annotations": annotations },
                 "spec": { "minReadySeconds": seconds },
             });
-            self.new = Some(patch_set(self.context, new, patch).await?);
+            self.new = Some(patch_replica_set(self.context, new, patch).await?);
         }
-        self.note_revision(next.max(number)).await
+        self.set_deployment_revision(next.max(current_revision)).await
     }
 
     async fn create_replica_set(&mut self, next: i64, bounds: Bounds) -> Result<(), Error> {
         let meta = &self.deployment.metadata;
-        let old: Vec<_> = self.old.iter().map(|set| member(set)).collect();
+        let old: Vec<_> = self.old.iter().map(|set| replica_counts(set)).collect();
         let replicas = rolling::new_replicas(bounds, rolling::ReplicaCounts::default(), &old);
         let collisions = self.deployment.status.collision_count;
         let hash = template::hash(&self.deployment.spec.template, collisions);
@@ -218,22 +225,27 @@ impl Rollout<'_> {
                 }
                 wait_for_cache(|| self.context.replica_sets.get(&meta.namespace, &name).is_some())
                     .await;
-                self.note_revision(next).await
+                self.set_deployment_revision(next).await
             }
             Err(error) if error.is_already_exists() => {
-                let found: Workload =
+                let existing_set: Workload =
                     self.context.client().get(REPLICA_SETS, &meta.namespace, &name).await?;
-                let ours = found.metadata.is_controlled_by(&meta.uid);
-                if !(ours && template::same(&found.spec.template, &self.deployment.spec.template)) {
+                let is_owned = existing_set.metadata.is_controlled_by(&meta.uid);
+                if !(is_owned
+                    && template::equal_ignoring_hash(
+                        &existing_set.spec.template,
+                        &self.deployment.spec.template,
+                    ))
+                {
                     // Hash collision: increment `collisionCount`, so that the retry uses a
                     // different hash.
-                    let want = json!({ "collisionCount": collisions + 1 });
+                    let desired = json!({ "collisionCount": collisions + 1 });
                     write_status(
                         self.context,
                         DEPLOYMENTS,
                         meta,
                         &json!(self.deployment.status),
-                        &want,
+                        &desired,
                     )
                     .await?;
                 }
@@ -242,22 +254,25 @@ impl Rollout<'_> {
             }
             Err(error) => {
                 if !error.is_namespace_terminating() {
-                    let words = format!("Failed to create new replica set {name:?}: {error}");
+                    let message = format!("Failed to create new replica set {name:?}: {error}");
                     self.owner().record_event(
                         self.context,
                         EventType::Warning,
                         status::CREATE_ERROR,
-                        words.as_str(),
+                        message.as_str(),
                     );
-                    if let Some(want) =
-                        status::refused(self.deployment, &name, words, Timestamp::now())
-                    {
+                    if let Some(desired) = status::create_error_patch(
+                        self.deployment,
+                        &name,
+                        message,
+                        Timestamp::now(),
+                    ) {
                         write_status(
                             self.context,
                             DEPLOYMENTS,
                             meta,
                             &json!(self.deployment.status),
-                            &want,
+                            &desired,
                         )
                         .await?;
                     }
@@ -267,15 +282,15 @@ impl Rollout<'_> {
         }
     }
 
-    async fn note_revision(&self, number: i64) -> Result<(), Error> {
+    async fn set_deployment_revision(&self, current_revision: i64) -> Result<(), Error> {
         let meta = &self.deployment.metadata;
-        if meta.annotation(REVISION) == number.to_string() {
+        if meta.annotation(REVISION) == current_revision.to_string() {
             return Ok(());
         }
         // Use the status subresource: changing an annotation on the main resource increments the
         // generation.
         let patch = Patch::Merge(
-            json!({ "metadata": { "annotations": { REVISION: number.to_string() } } }),
+            json!({ "metadata": { "annotations": { REVISION: current_revision.to_string() } } }),
         );
         self.context
             .client()
@@ -291,12 +306,12 @@ impl Rollout<'_> {
     ) -> Result<(), Error> {
         let before = set.spec.replicas;
         let annotations = json!({
-            DESIRED: bounds.replicas.to_string(),
-            MAXIMUM: (bounds.replicas + bounds.surge).to_string(),
+            DESIRED_REPLICAS: bounds.replicas.to_string(),
+            MAX_REPLICAS: (bounds.replicas + bounds.surge).to_string(),
         });
         let patch =
             json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": replicas } });
-        patch_set(self.context, set, patch).await?;
+        patch_replica_set(self.context, set, patch).await?;
         if replicas != before {
             let direction = if replicas > before { "up" } else { "down" };
             self.record_event(format!(
@@ -312,9 +327,9 @@ impl Rollout<'_> {
     }
 
     /// Writes the status if it has changed. Returns the delay until the progress deadline.
-    pub async fn report(&self) -> Result<Option<Duration>, Error> {
+    pub async fn sync_status(&self) -> Result<Option<Duration>, Error> {
         let sets: Vec<_> = self.old.iter().chain(&self.new).map(AsRef::as_ref).collect();
-        let (status, again) = status::build(
+        let (status, requeue_after) = status::build(
             self.deployment,
             self.new.as_deref(),
             &sets,
@@ -329,7 +344,7 @@ impl Rollout<'_> {
             &status,
         )
         .await?;
-        Ok(again)
+        Ok(requeue_after)
     }
 
     /// Records on each ReplicaSet whether it is a rollback target, if the Deployment has automatic
@@ -350,17 +365,17 @@ impl Rollout<'_> {
         let Some(settings) = settings else { return Ok(()) };
         for set in self.old.iter_mut().chain(&mut self.new) {
             let pods = indexers::owned(&self.context.pods, &set.metadata);
-            if let Some((mark, value)) = rollback::next_mark(
+            if let Some((annotation, value)) = rollback::next_health_annotation(
                 set,
                 self.deployment.spec.replicas,
                 &pods,
                 settings,
                 Timestamp::now(),
             ) {
-                *set = patch_set(
+                *set = patch_replica_set(
                     self.context,
                     set,
-                    json!({ "metadata": { "annotations": { mark: value.to_string() } } }),
+                    json!({ "metadata": { "annotations": { annotation: value.to_string() } } }),
                 )
                 .await?;
             }
@@ -370,7 +385,7 @@ impl Rollout<'_> {
 
     /// Rolls back a failed revision, if the Deployment has automatic rollback. Returns when to
     /// check again.
-    pub async fn undo(&self) -> Result<Option<Duration>, Error> {
+    pub async fn roll_back_if_failed(&self) -> Result<Option<Duration>, Error> {
         let Some(new) = &self.new else { return Ok(None) };
         rollback::reconcile(self.context, self.deployment, new, &self.old).await
     }
@@ -381,16 +396,17 @@ impl Rollout<'_> {
         let complete = self
             .new
             .as_ref()
-            .is_some_and(|new| member(new).available >= self.deployment.spec.replicas);
+            .is_some_and(|new| replica_counts(new).available >= self.deployment.spec.replicas);
         if !complete && !self.deployment.spec.paused {
             return Ok(());
         }
         let empty = |set: &&Arc<Workload>| {
-            set.spec.replicas == 0 && set.status.replicas == 0 && !set.metadata.is_deleted()
+            set.spec.replicas == 0 && set.status.replicas == 0 && !set.metadata.is_terminating()
         };
         let mut old: Vec<_> = self.old.iter().filter(empty).collect();
-        let retained = rollback::retained(self.deployment, self.new.as_deref(), &self.old);
-        old.retain(|set| !retained.iter().any(|kept| kept.metadata.uid == set.metadata.uid));
+        let retained =
+            rollback::retained_replica_sets(self.deployment, self.new.as_deref(), &self.old);
+        old.retain(|set| !retained.iter().any(|exempt| exempt.metadata.uid == set.metadata.uid));
         old.sort_by_key(|set| revision(set));
         let surplus = old.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
         for set in old.into_iter().take(surplus) {

@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{rollback, rolling::Bounds};
-use crate::model::{Condition, ConditionStatus, Workload, WorkloadStatus, condition_type, second};
+use crate::model::{
+    Condition, ConditionStatus, Workload, WorkloadStatus, condition_type, truncate_to_seconds,
+};
 
 /// Condition and event reason for a failure to create the new ReplicaSet.
 pub const CREATE_ERROR: &str = "ReplicaSetCreateError";
@@ -16,27 +18,30 @@ pub(super) const PROGRESS_DEADLINE_EXCEEDED: &str = "ProgressDeadlineExceeded";
 const DEPLOYMENT_PAUSED: &str = "DeploymentPaused";
 const NEW_REPLICA_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 
-/// Builds a condition. An unchanged condition keeps its timestamps, unless `moved` is set, which
-/// refreshes `lastUpdateTime`.
-fn dated(
-    before: &[Condition],
-    kind: &str,
+/// Builds a condition. An unchanged condition keeps its timestamps, unless `refresh_update_time` is
+/// set, which refreshes `lastUpdateTime`.
+fn build_condition(
+    existing: &[Condition],
+    type_: &str,
     status: ConditionStatus,
     reason: &str,
     message: String,
     now: Timestamp,
-    moved: bool,
+    refresh_update_time: bool,
 ) -> Condition {
-    let now = Some(second(now));
-    let old = before.iter().find(|condition| condition.r#type == kind);
+    let now = Some(truncate_to_seconds(now));
+    let old = existing.iter().find(|condition| condition.r#type == type_);
     if let Some(old) = old.filter(|old| {
-        old.status == status && old.reason == reason && old.message == message && !moved
+        old.status == status
+            && old.reason == reason
+            && old.message == message
+            && !refresh_update_time
     }) {
         return old.clone();
     }
     let since = old.filter(|old| old.status == status).map_or(now, |old| old.last_transition_time);
     Condition {
-        r#type: kind.to_owned(),
+        r#type: type_.to_owned(),
         status,
         reason: reason.to_owned(),
         message,
@@ -59,14 +64,14 @@ pub fn build(
     let replicas = sum(|status| status.replicas);
     let ready = sum(|status| status.ready_replicas);
     let available = sum(|status| status.available_replicas);
-    let wanted: i64 = sets.iter().map(|set| set.spec.replicas).sum();
+    let desired: i64 = sets.iter().map(|set| set.spec.replicas).sum();
     let updated = new.map_or(0, |new| new.status.replicas);
     let optional = |count: i64| if count > 0 { json!(count) } else { Value::Null };
-    let before = &deployment.status.conditions;
-    let least = bounds.replicas - bounds.unavailable;
-    let mut found = vec![if available >= least {
-        dated(
-            before,
+    let previous_conditions = &deployment.status.conditions;
+    let min_available = bounds.replicas - bounds.unavailable;
+    let mut conditions = vec![if available >= min_available {
+        build_condition(
+            previous_conditions,
             condition_type::AVAILABLE,
             ConditionStatus::True,
             "MinimumReplicasAvailable",
@@ -76,8 +81,8 @@ pub fn build(
         )
     } else {
         let message = "Deployment does not have minimum availability.".into();
-        dated(
-            before,
+        build_condition(
+            previous_conditions,
             condition_type::AVAILABLE,
             ConditionStatus::False,
             "MinimumReplicasUnavailable",
@@ -93,8 +98,9 @@ pub fn build(
         || available > previous.available_replicas;
     let complete =
         updated == bounds.replicas && replicas == bounds.replicas && available == bounds.replicas;
-    let (progress, again) = progress(deployment, new, before, complete, progressed, now);
-    found.extend(progress);
+    let (progressing, requeue_after) =
+        progressing_condition(deployment, new, previous_conditions, complete, progressed, now);
+    conditions.extend(progressing);
     // Propagate a ReplicaSet's ReplicaFailure condition, which explains the missing pods.
     let failing = new.into_iter().chain(sets.iter().copied()).find_map(|set| {
         set.status.conditions.iter().find(|condition| {
@@ -103,8 +109,8 @@ pub fn build(
         })
     });
     if let Some(failing) = failing {
-        found.push(dated(
-            before,
+        conditions.push(build_condition(
+            previous_conditions,
             condition_type::REPLICA_FAILURE,
             ConditionStatus::True,
             &failing.reason,
@@ -113,12 +119,19 @@ pub fn build(
             false,
         ));
     }
-    let own =
+    let managed =
         [condition_type::AVAILABLE, condition_type::PROGRESSING, condition_type::REPLICA_FAILURE];
-    let others = before.iter().filter(|condition| !own.contains(&condition.r#type.as_str()));
-    let over = new.is_some_and(|new| rollback::is_superseded(new, sets, complete));
-    found.extend(
-        others.filter(|condition| !(over && condition.r#type == rollback::CONDITION)).cloned(),
+    let others = previous_conditions
+        .iter()
+        .filter(|condition| !managed.contains(&condition.r#type.as_str()));
+    let is_rollback_superseded =
+        new.is_some_and(|new| rollback::is_superseded(new, sets, complete));
+    conditions.extend(
+        others
+            .filter(|condition| {
+                !(is_rollback_superseded && condition.r#type == rollback::CONDITION)
+            })
+            .cloned(),
     );
     let status = json!({
         "observedGeneration": deployment.metadata.generation,
@@ -126,17 +139,17 @@ pub fn build(
         "updatedReplicas": optional(updated),
         "readyReplicas": optional(ready),
         "availableReplicas": optional(available),
-        "unavailableReplicas": optional((wanted - available).max(0)),
+        "unavailableReplicas": optional((desired - available).max(0)),
         "terminatingReplicas": sum(|status| status.terminating_replicas.unwrap_or(0)),
-        "conditions": found,
+        "conditions": conditions,
     });
-    (status, again)
+    (status, requeue_after)
 }
 
-fn progress(
+fn progressing_condition(
     deployment: &Workload,
     new: Option<&Workload>,
-    before: &[Condition],
+    existing: &[Condition],
     complete: bool,
     progressed: bool,
     now: Timestamp,
@@ -148,13 +161,21 @@ fn progress(
     else {
         return (None, None);
     };
-    let old = before.iter().find(|condition| condition.r#type == condition_type::PROGRESSING);
-    let what = new.map_or_else(
+    let old = existing.iter().find(|condition| condition.r#type == condition_type::PROGRESSING);
+    let subject = new.map_or_else(
         || format!("Deployment \"{}\"", deployment.metadata.name),
         |new| format!("ReplicaSet \"{}\"", new.metadata.name),
     );
-    let make = |status, reason, message, moved| {
-        Some(dated(before, condition_type::PROGRESSING, status, reason, message, now, moved))
+    let condition_with = |status, reason, message, refresh_update_time| {
+        Some(build_condition(
+            existing,
+            condition_type::PROGRESSING,
+            status,
+            reason,
+            message,
+            now,
+            refresh_update_time,
+        ))
     };
     if deployment.spec.paused {
         // Pausing does not clear an exceeded deadline.
@@ -162,16 +183,21 @@ fn progress(
             return (old.cloned(), None);
         }
         return (
-            make(ConditionStatus::Unknown, DEPLOYMENT_PAUSED, "Deployment is paused".into(), false),
+            condition_with(
+                ConditionStatus::Unknown,
+                DEPLOYMENT_PAUSED,
+                "Deployment is paused".into(),
+                false,
+            ),
             None,
         );
     }
     if complete {
         return (
-            make(
+            condition_with(
                 ConditionStatus::True,
                 NEW_REPLICA_SET_AVAILABLE,
-                format!("{what} has successfully progressed."),
+                format!("{subject} has successfully progressed."),
                 false,
             ),
             None,
@@ -179,30 +205,30 @@ fn progress(
     }
     if old.is_some_and(|old| old.reason == DEPLOYMENT_PAUSED) {
         return (
-            make(
+            condition_with(
                 ConditionStatus::Unknown,
                 "DeploymentResumed",
                 "Deployment is resumed".into(),
                 false,
             ),
-            within(deadline),
+            delay_from_seconds(deadline),
         );
     }
-    let done = old.is_some_and(|old| old.reason == NEW_REPLICA_SET_AVAILABLE);
+    let was_complete = old.is_some_and(|old| old.reason == NEW_REPLICA_SET_AVAILABLE);
     let name = &new.map_or(&deployment.metadata, |new| &new.metadata).name;
     let same_rollout = old.is_some_and(|old| old.message.contains(&format!("\"{name}\"")));
     // A condition about another ReplicaSet, or about a failed creation, does not apply to this
     // rollout.
-    let begins = old.is_none_or(|old| {
+    let is_new_rollout = old.is_none_or(|old| {
         old.reason == CREATE_ERROR || (old.message.contains('"') && !same_rollout)
     });
-    if done && (same_rollout || new.is_none()) {
+    if was_complete && (same_rollout || new.is_none()) {
         // Stay complete during later pod churn, and while a Recreate rollout waits for old pods to
         // terminate.
         return (old.cloned(), None);
     }
-    if begins {
-        let (reason, words) = match new {
+    if is_new_rollout {
+        let (reason, message) = match new {
             // A revision history means that the ReplicaSet was reused.
             Some(new) if new.metadata.annotations.contains_key(super::REVISION_HISTORY) => {
                 ("FoundNewReplicaSet", format!("Found new replica set \"{}\"", new.metadata.name))
@@ -211,46 +237,57 @@ fn progress(
                 "NewReplicaSetCreated",
                 format!("Created new replica set \"{}\"", new.metadata.name),
             ),
-            None => ("ReplicaSetUpdated", format!("{what} is progressing.")),
+            None => ("ReplicaSetUpdated", format!("{subject} is progressing.")),
         };
-        return (make(ConditionStatus::True, reason, words, true), within(deadline));
+        return (
+            condition_with(ConditionStatus::True, reason, message, true),
+            delay_from_seconds(deadline),
+        );
     }
     if progressed {
         return (
-            make(
+            condition_with(
                 ConditionStatus::True,
                 "ReplicaSetUpdated",
-                format!("{what} is progressing."),
+                format!("{subject} is progressing."),
                 true,
             ),
-            within(deadline),
+            delay_from_seconds(deadline),
         );
     }
     let since = old.and_then(|old| old.last_update_time).unwrap_or(now);
-    let left = since.as_second() + deadline - now.as_second();
-    if left <= 0 {
+    let remaining = since.as_second() + deadline - now.as_second();
+    if remaining <= 0 {
         return (
-            make(
+            condition_with(
                 ConditionStatus::False,
                 PROGRESS_DEADLINE_EXCEEDED,
-                format!("{what} has timed out progressing."),
+                format!("{subject} has timed out progressing."),
                 false,
             ),
             None,
         );
     }
-    (old.cloned(), u64::try_from(left).ok().map(|left| Duration::from_secs(left + 1)))
+    (
+        old.cloned(),
+        u64::try_from(remaining).ok().map(|remaining| Duration::from_secs(remaining + 1)),
+    )
 }
 
 /// The status patch for a failed ReplicaSet creation. `None` if a failure is already reported for
 /// `set`, or there is no progress deadline.
-pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp) -> Option<Value> {
+pub fn create_error_patch(
+    deployment: &Workload,
+    set: &str,
+    message: String,
+    now: Timestamp,
+) -> Option<Value> {
     deployment.spec.progress_deadline_seconds?;
     let mut conditions = deployment.status.conditions.clone();
-    let known = conditions
-        .iter()
-        .any(|one| one.reason == CREATE_ERROR && one.message.contains(&format!("\"{set}\"")));
-    let progressing = dated(
+    let is_reported = conditions.iter().any(|condition| {
+        condition.reason == CREATE_ERROR && condition.message.contains(&format!("\"{set}\""))
+    });
+    let progressing = build_condition(
         &conditions,
         condition_type::PROGRESSING,
         ConditionStatus::False,
@@ -261,10 +298,10 @@ pub fn refused(deployment: &Workload, set: &str, message: String, now: Timestamp
     );
     conditions.retain(|condition| condition.r#type != condition_type::PROGRESSING);
     conditions.push(progressing);
-    (!known).then(|| json!({ "conditions": conditions }))
+    (!is_reported).then(|| json!({ "conditions": conditions }))
 }
 
-fn within(seconds: i64) -> Option<Duration> {
+fn delay_from_seconds(seconds: i64) -> Option<Duration> {
     u64::try_from(seconds).ok().map(Duration::from_secs)
 }
 
@@ -315,9 +352,10 @@ mod tests {
             "ReplicaSet \"web-x\" has successfully progressed."
         );
         assert_eq!(status["observedGeneration"], 2);
-        let (again, _) = build(&deployment(status.clone()), Some(&new), &[&new], BOUNDS, at(99));
+        let (requeue_after, _) =
+            build(&deployment(status.clone()), Some(&new), &[&new], BOUNDS, at(99));
         assert!(
-            !crate::conditional_write::differs(&status, &again),
+            !crate::conditional_write::status_differs(&status, &requeue_after),
             "the status is stable when only time passes"
         );
     }
@@ -326,11 +364,11 @@ mod tests {
     fn recreate_deployment_is_available_only_with_all_replicas() {
         let mut deployment = deployment(Value::Null);
         deployment.spec.strategy = serde_json::from_value(json!({"type": "Recreate"})).unwrap();
-        for (available, wanted) in [(0, "False"), (2, "False"), (3, "True")] {
+        for (available, expected) in [(0, "False"), (2, "False"), (3, "True")] {
             let new = set(3, available);
             let (status, _) =
                 build(&deployment, Some(&new), &[&new], Bounds::from_spec(&deployment.spec), at(0));
-            assert_eq!(status["conditions"][0]["status"], wanted, "{available} of 3");
+            assert_eq!(status["conditions"][0]["status"], expected, "{available} of 3");
         }
     }
 
@@ -340,11 +378,15 @@ mod tests {
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
         let mut paused = deployment(status);
         paused.spec.paused = true;
-        let (status, again) = build(&paused, Some(&new), &[&new], BOUNDS, at(601));
-        assert_eq!((&status["conditions"][1]["reason"], again), (&json!("DeploymentPaused"), None));
-        let (status, again) = build(&deployment(status), Some(&new), &[&new], BOUNDS, at(700));
+        let (status, requeue_after) = build(&paused, Some(&new), &[&new], BOUNDS, at(601));
         assert_eq!(
-            (&status["conditions"][1]["reason"], again),
+            (&status["conditions"][1]["reason"], requeue_after),
+            (&json!("DeploymentPaused"), None)
+        );
+        let (status, requeue_after) =
+            build(&deployment(status), Some(&new), &[&new], BOUNDS, at(700));
+        assert_eq!(
+            (&status["conditions"][1]["reason"], requeue_after),
             (&json!("DeploymentResumed"), Some(Duration::from_secs(600)))
         );
     }
@@ -353,15 +395,15 @@ mod tests {
     fn rollout_stays_complete_until_a_new_rollout_or_pause() {
         let new = set(3, 3);
         let (status, _) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
-        let mut over = deployment(status);
-        let (status, again) = build(&over, None, &[&set(0, 0)], BOUNDS, at(9));
+        let mut completed = deployment(status);
+        let (status, requeue_after) = build(&completed, None, &[&set(0, 0)], BOUNDS, at(9));
         assert_eq!(
-            (&status["conditions"][1]["reason"], again),
+            (&status["conditions"][1]["reason"], requeue_after),
             (&json!("NewReplicaSetAvailable"), None),
             "a Recreate rollout without a new ReplicaSet keeps the condition"
         );
-        over.spec.paused = true;
-        let (status, _) = build(&over, Some(&new), &[&new], BOUNDS, at(9));
+        completed.spec.paused = true;
+        let (status, _) = build(&completed, Some(&new), &[&new], BOUNDS, at(9));
         assert_eq!(status["conditions"][1]["reason"], "DeploymentPaused");
     }
 
@@ -393,10 +435,10 @@ mod tests {
         assert_eq!(reason(&failed), "ProgressDeadlineExceeded");
         let mut new = set(0, 0);
         new.metadata.name = "web-y".to_owned();
-        let (status, again) =
+        let (status, requeue_after) =
             build(&deployment(failed.clone()), Some(&new), &[&old, &new], BOUNDS, at(700));
         assert_eq!(
-            (reason(&status).as_str(), again),
+            (reason(&status).as_str(), requeue_after),
             ("NewReplicaSetCreated", Some(Duration::from_secs(600)))
         );
         let (status, _) = build(&deployment(failed), None, &[&old], BOUNDS, at(700));
@@ -409,27 +451,30 @@ mod tests {
 
     #[test]
     fn create_error_is_reported_once_and_cleared_when_replica_set_exists() {
-        let words = |why: &str| format!("Failed to create new replica set \"web-x\": {why}");
+        let message = |cause: &str| format!("Failed to create new replica set \"web-x\": {cause}");
         let mut deployment =
             deployment(json!({"conditions": [{"type": "Available", "status": "True"}]}));
-        let patch = refused(&deployment, "web-x", words("exceeded quota"), at(0)).unwrap();
+        let patch =
+            create_error_patch(&deployment, "web-x", message("exceeded quota"), at(0)).unwrap();
         deployment.status = serde_json::from_value(patch).unwrap();
         let conditions = &deployment.status.conditions;
-        let found: Vec<_> = conditions
+        let actual: Vec<_> = conditions
             .iter()
-            .map(|one| (one.r#type.as_str(), one.status.as_str(), one.reason.as_str()))
+            .map(|condition| {
+                (condition.r#type.as_str(), condition.status.as_str(), condition.reason.as_str())
+            })
             .collect();
         assert_eq!(
-            found,
+            actual,
             [("Available", "True", ""), ("Progressing", "False", "ReplicaSetCreateError")]
         );
-        assert_eq!(refused(&deployment, "web-x", words("other words"), at(1)), None);
+        assert_eq!(create_error_patch(&deployment, "web-x", message("other words"), at(1)), None);
         let new = set(0, 0);
         let (status, _) = build(&deployment, Some(&new), &[&new], BOUNDS, at(2));
         assert_eq!(status["conditions"][1]["reason"], "NewReplicaSetCreated");
         deployment.spec.progress_deadline_seconds = None;
         assert_eq!(
-            refused(&deployment, "web-y", words("exceeded quota"), at(0)),
+            create_error_patch(&deployment, "web-y", message("exceeded quota"), at(0)),
             None,
             "there is no Progressing condition without a progress deadline"
         );
@@ -438,10 +483,12 @@ mod tests {
     #[test]
     fn stalled_rollout_exceeds_progress_deadline() {
         let new = set(3, 0);
-        let (status, again) = build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
-        assert_eq!(again, Some(Duration::from_secs(600)));
-        let (status, again) = build(&deployment(status), Some(&new), &[&new], BOUNDS, at(100));
-        assert_eq!(again, Some(Duration::from_secs(501)));
+        let (status, requeue_after) =
+            build(&deployment(Value::Null), Some(&new), &[&new], BOUNDS, at(0));
+        assert_eq!(requeue_after, Some(Duration::from_secs(600)));
+        let (status, requeue_after) =
+            build(&deployment(status), Some(&new), &[&new], BOUNDS, at(100));
+        assert_eq!(requeue_after, Some(Duration::from_secs(501)));
         let (status, _) = build(&deployment(status), Some(&new), &[&new], BOUNDS, at(601));
         assert_eq!(status["conditions"][1]["reason"], "ProgressDeadlineExceeded");
         assert_eq!(status["conditions"][1]["status"], "False");

@@ -3,7 +3,7 @@
 //! Reads budgets, their pods and the pods' workloads; writes the budget's status, which the
 //! Eviction API checks. <https://kubernetes.io/docs/tasks/run-application/configure-pdb/>
 
-mod allowance;
+mod status;
 #[cfg(test)]
 mod tests;
 mod workloads;
@@ -19,8 +19,10 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    allowance::{DisruptedPods, classify_disrupted_pods, observe, status, wanted},
-    workloads::{other_sizes, size},
+    status::{
+        DisruptedPods, classify_disrupted_pods, desired_counts, set_observed_generation, status,
+    },
+    workloads::{read_uncached_scales, workload_scale},
 };
 use crate::{
     conditional_write::write_status,
@@ -30,14 +32,14 @@ use crate::{
         is_zero, objects, or_default, skip_malformed,
     },
     pod_control::reference,
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
     shared_informer::SharedInformer,
 };
 
 context!(Context reads budgets, deployments, replica_sets, replication_controllers, stateful_sets, pods);
 
 /// Retry delay after a workload's replica count could not be determined.
-const SIZE_RETRY: Duration = Duration::from_secs(60);
+const SCALE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -84,7 +86,7 @@ objects!(PodDisruptionBudget);
 
 impl BudgetSpec {
     /// Whether the budget depends on the replica counts of the pods' workloads.
-    fn counts_workloads(&self) -> bool {
+    fn needs_workload_scale(&self) -> bool {
         self.max_unavailable.is_some() || matches!(self.min_available, Some(IntOrString::String(_)))
     }
 }
@@ -93,38 +95,38 @@ impl BudgetSpec {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("disruption");
     run::enqueue_changed(&context.budgets, &queue);
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let last_reported = |pod: &Pod| {
+        let budget_inputs = |pod: &Pod| {
             (
                 pod.metadata.labels.clone(),
-                pod.metadata.is_deleted(),
+                pod.metadata.is_terminating(),
                 pod.is_ready(),
                 pod.metadata.controller().cloned(),
             )
         };
-        if change.old.as_deref().map(last_reported) == change.new.as_deref().map(last_reported) {
+        if change.old.as_deref().map(budget_inputs) == change.new.as_deref().map(budget_inputs) {
             return;
         }
-        let budgets = all.budgets.in_namespace(&change.key.namespace);
+        let budgets = handler_context.budgets.in_namespace(&change.key.namespace);
         for pod in change.old.iter().chain(&change.new) {
             budgets
                 .iter()
                 .filter(|budget| selects(budget, &pod.metadata))
-                .for_each(|budget| add.add(budget.metadata.key()));
+                .for_each(|budget| handler_queue.add(budget.metadata.key()));
         }
-        if let Some((pod, words)) = change
+        if let Some((pod, message)) = change
             .new
             .as_ref()
             .and_then(|pod| Some((pod, multiple_budgets_warning(&budgets, &pod.metadata)?)))
         {
             let object = reference(&pod.metadata, PODS);
-            all.recorder.by("controllermanager").event(
+            handler_context.recorder.by("controllermanager").event(
                 &object,
                 EventType::Warning,
                 "MultiplePodDisruptionBudgets",
-                words,
+                message,
             );
         }
     });
@@ -161,9 +163,9 @@ fn selects(budget: &PodDisruptionBudget, pod: &Meta) -> bool {
 
 /// Returns a warning if more than one PDB selects the pod, which prevents its eviction.
 fn multiple_budgets_warning(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) -> Option<String> {
-    let mut own = budgets.iter().filter(|budget| selects(budget, pod));
-    let first = own.next()?;
-    own.next()?;
+    let mut matching = budgets.iter().filter(|budget| selects(budget, pod));
+    let first = matching.next()?;
+    matching.next()?;
     let namespace = &pod.namespace;
     let name = &pod.name;
     let chosen = &first.metadata.name;
@@ -174,14 +176,14 @@ fn multiple_budgets_warning(budgets: &[Arc<PodDisruptionBudget>], pod: &Meta) ->
 }
 
 /// Upstream's warning about pods without a controller, with the selector in Go's formatting.
-fn unmanaged(selector: &Selector) -> String {
+fn unmanaged_pods_warning(selector: &Selector) -> String {
     let labels: String =
         selector.match_labels.iter().map(|(key, value)| format!("{key}: {value},")).collect();
-    let expressions = selector.match_expressions.iter().map(|one| {
-        let values = one.values.join(" ");
+    let expressions = selector.match_expressions.iter().map(|requirement| {
+        let values = requirement.values.join(" ");
         format!(
             "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},",
-            one.key, one.operator
+            requirement.key, requirement.operator
         )
     });
     let expressions: String = expressions.collect();
@@ -195,7 +197,7 @@ fn unmanaged(selector: &Selector) -> String {
     )
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(budget) = context.budgets.get(&key.namespace, &key.name) else { return Ok(None) };
     let now = Timestamp::now();
     let mut pods = budget.spec.selector.as_ref().map_or_else(Vec::new, |selector| {
@@ -214,64 +216,72 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let DisruptedPods { pending, timed_out, mut requeue_after } =
         classify_disrupted_pods(&budget.status, &pods, now);
     for pod in timed_out {
-        let words = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
+        let message = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
         context.recorder.by("controllermanager").event(
             &reference(&pod.metadata, PODS),
             EventType::Warning,
             "NotDeleted",
-            words,
+            message,
         );
     }
-    let others = if budget.spec.counts_workloads() {
-        other_sizes(&context, &pods).await
+    let uncached_scales = if budget.spec.needs_workload_scale() {
+        read_uncached_scales(&context, &pods).await
     } else {
         BTreeMap::new()
     };
-    let want = match wanted(&budget.spec, &pods, &|pod| size(&context, &others, pod)) {
-        Ok(wanted) => {
+    let desired = match desired_counts(&budget.spec, &pods, &|pod| {
+        workload_scale(&context, &uncached_scales, pod)
+    }) {
+        Ok(counts) => {
             let is_unmanaged = pods.iter().any(|pod| pod.metadata.controller().is_none());
             if let Some(selector) = budget
                 .spec
                 .selector
                 .as_ref()
-                .filter(|_| is_unmanaged && budget.spec.counts_workloads())
+                .filter(|_| is_unmanaged && budget.spec.needs_workload_scale())
             {
                 context.recorder.by("controllermanager").event(
                     &object,
                     EventType::Warning,
                     "UnmanagedPods",
-                    unmanaged(selector),
+                    unmanaged_pods_warning(selector),
                 );
             }
-            status(&budget, &pods, wanted, &pending, now)
+            status(&budget, &pods, counts, &pending, now)
         }
         Err(error) => {
-            let words = format!("Failed to calculate the number of expected pods: {error}");
+            let message = format!("Failed to calculate the number of expected pods: {error}");
             context.recorder.by("controllermanager").event(
                 &object,
                 EventType::Warning,
                 "CalculateExpectedPodCountFailed",
-                words,
+                message,
             );
-            let mut found = budget.status.conditions.clone();
+            let mut conditions = budget.status.conditions.clone();
             Condition::set(
-                &mut found,
+                &mut conditions,
                 condition_type::DISRUPTION_ALLOWED,
                 ConditionStatus::False,
                 "SyncFailed",
                 error.to_string(),
                 now,
             );
-            observe(&mut found, budget.metadata.generation);
-            requeue_after = run::sooner(requeue_after, Some(SIZE_RETRY));
+            set_observed_generation(&mut conditions, budget.metadata.generation);
+            requeue_after = run::min_delay(requeue_after, Some(SCALE_RETRY_DELAY));
             json!({
                 "disruptionsAllowed": 0,
                 "observedGeneration": budget.metadata.generation,
-                "conditions": found,
+                "conditions": conditions,
             })
         }
     };
-    write_status(&context, POD_DISRUPTION_BUDGETS, &budget.metadata, &json!(budget.status), &want)
-        .await?;
+    write_status(
+        &context,
+        POD_DISRUPTION_BUDGETS,
+        &budget.metadata,
+        &json!(budget.status),
+        &desired,
+    )
+    .await?;
     Ok(requeue_after)
 }

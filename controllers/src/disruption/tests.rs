@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::{
-    allowance::DesiredCounts,
+    status::DesiredCounts,
     workloads::{ScaleError, WorkloadScale},
     *,
 };
@@ -15,27 +15,28 @@ fn budget(spec: Value, status: Value) -> PodDisruptionBudget {
     .unwrap()
 }
 
-fn pods(healthy: usize, others: usize) -> Vec<Arc<Pod>> {
-    let pod = |(number, ready): (usize, bool)| {
+fn pods(healthy: usize, unhealthy: usize) -> Vec<Arc<Pod>> {
+    let pod = |(index, ready): (usize, bool)| {
         let ready = json!([{"type": "Ready", "status": if ready { "True" } else { "False" }}]);
         Arc::new(
             serde_json::from_value(json!({
-                "metadata": {"name": format!("p{number}")},
+                "metadata": {"name": format!("p{index}")},
                 "status": {"conditions": ready},
             }))
             .unwrap(),
         )
     };
-    (0..healthy + others).map(|number| (number, number < healthy)).map(pod).collect()
+    (0..healthy + unhealthy).map(|index| (index, index < healthy)).map(pod).collect()
 }
 
-fn decide(spec: Value, healthy: usize, others: usize, replicas: i64) -> (i64, i64, i64, i64) {
+fn decide(spec: Value, healthy: usize, unhealthy: usize, replicas: i64) -> (i64, i64, i64, i64) {
     let budget = budget(spec, json!({}));
-    let pods = pods(healthy, others);
-    let wanted =
-        wanted(&budget.spec, &pods, &|_| Ok(Some(WorkloadScale { uid: "w".to_owned(), replicas })))
-            .unwrap();
-    let status = status(&budget, &pods, wanted, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
+    let pods = pods(healthy, unhealthy);
+    let desired = desired_counts(&budget.spec, &pods, &|_| {
+        Ok(Some(WorkloadScale { uid: "w".to_owned(), replicas }))
+    })
+    .unwrap();
+    let status = status(&budget, &pods, desired, &BTreeMap::new(), Timestamp::UNIX_EPOCH);
     let number = |name: &str| status[name].as_i64().unwrap();
     (
         number("expectedPods"),
@@ -58,8 +59,8 @@ fn allowed_disruptions_follow_min_available_and_max_unavailable() {
         (json!({"minAvailable": 0}), (0, 0, 0), (0, 0, 0, 0)),
         (json!({}), (3, 0, 3), (0, 0, 3, 0)),
     ];
-    for (spec, (healthy, others, replicas), found) in cases {
-        assert_eq!(decide(spec.clone(), healthy, others, replicas), found, "{spec}");
+    for (spec, (healthy, unhealthy, replicas), actual) in cases {
+        assert_eq!(decide(spec.clone(), healthy, unhealthy, replicas), actual, "{spec}");
     }
 }
 
@@ -77,12 +78,12 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
         (pending.len(), timed_out[0].metadata.name.as_str(), requeue_after),
         (1, "p1", Some(Duration::from_secs(90)))
     );
-    let found =
+    let actual =
         status(&budget, &pods, DesiredCounts { expected: 3, healthy: 1 }, &pending, at(130));
-    assert_eq!((&found["currentHealthy"], &found["disruptionsAllowed"]), (&json!(2), &json!(1)));
-    assert_eq!(found["disruptedPods"], json!({"p0": at(100), "p1": null, "gone": null}));
+    assert_eq!((&actual["currentHealthy"], &actual["disruptionsAllowed"]), (&json!(2), &json!(1)));
+    assert_eq!(actual["disruptedPods"], json!({"p0": at(100), "p1": null, "gone": null}));
     assert_eq!(
-        (&found["conditions"][0]["reason"], &found["conditions"][0]["observedGeneration"]),
+        (&actual["conditions"][0]["reason"], &actual["conditions"][0]["observedGeneration"]),
         (&json!("SufficientPods"), &json!(3))
     );
 }
@@ -91,10 +92,11 @@ fn granted_evictions_count_as_disruptions_until_they_time_out() {
 fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
     let spec = budget(json!({"maxUnavailable": 1}), json!({})).spec;
     assert!(
-        wanted(&spec, &pods(1, 0), &|_| Err(ScaleError::NoController("p0".to_owned()))).is_err()
+        desired_counts(&spec, &pods(1, 0), &|_| Err(ScaleError::NoController("p0".to_owned())))
+            .is_err()
     );
     assert_eq!(
-        wanted(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected,
+        desired_counts(&spec, &pods(1, 0), &|_| Ok(None)).unwrap().expected,
         0,
         "the pod has no controller"
     );
@@ -102,11 +104,15 @@ fn unknown_scale_is_an_error_and_expected_pods_excludes_unmanaged_pods() {
 
 #[test]
 fn pod_matching_two_pdbs_gets_a_warning() {
-    let one = Arc::new(budget(json!({"selector": {}}), json!({})));
+    let first = Arc::new(budget(json!({"selector": {}}), json!({})));
     let pod = Meta { namespace: "n".into(), name: "p".into(), ..Meta::default() };
-    assert_eq!(multiple_budgets_warning(&[Arc::clone(&one)], &pod), None);
-    let words = "Pod \"n\"/\"p\" matches multiple PodDisruptionBudgets.  Chose \"b\" arbitrarily.";
-    assert_eq!(multiple_budgets_warning(&[Arc::clone(&one), one], &pod).as_deref(), Some(words));
+    assert_eq!(multiple_budgets_warning(&[Arc::clone(&first)], &pod), None);
+    let message =
+        "Pod \"n\"/\"p\" matches multiple PodDisruptionBudgets.  Chose \"b\" arbitrarily.";
+    assert_eq!(
+        multiple_budgets_warning(&[Arc::clone(&first), first], &pod).as_deref(),
+        Some(message)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -115,11 +121,11 @@ async fn unmanaged_pods_cause_a_warning_only_if_pdb_needs_workload_scale() {
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata});
     let expressions = json!([{"key": "app", "operator": "In", "values": ["web", "api"]}]);
     let selector = json!({"matchLabels": {"app": "web"}, "matchExpressions": expressions});
-    let words = unmanaged(&serde_json::from_value(selector.clone()).unwrap());
-    let spelt = "(selector: &LabelSelector{MatchLabels:map[string]string{app: web,},\
+    let message = unmanaged_pods_warning(&serde_json::from_value(selector.clone()).unwrap());
+    let formatted = "(selector: &LabelSelector{MatchLabels:map[string]string{app: web,},\
                  MatchExpressions:[]LabelSelectorRequirement{LabelSelectorRequirement{Key:app,\
                  Operator:In,Values:[web api],},},})";
-    assert!(words.contains(spelt), "{words}");
+    assert!(message.contains(formatted), "{message}");
     for (field, is_warned) in [("maxUnavailable", true), ("minAvailable", false)] {
         let metadata = json!({"name": "b", "namespace": "n"});
         let spec = json!({field: 1, "selector": selector});
@@ -130,7 +136,7 @@ async fn unmanaged_pods_cause_a_warning_only_if_pdb_needs_workload_scale() {
             "spec": spec,
         });
         assert_eq!(
-            testing::records_event(&[start], [budget, pod.clone()], &words).await,
+            testing::records_event(&[start], [budget, pod.clone()], &message).await,
             is_warned,
             "{field}"
         );
@@ -165,7 +171,7 @@ async fn pods_of_a_custom_workload_are_counted_by_its_scale() {
         "metadata": metadata,
         "spec": spec,
     });
-    let documents = [
+    let responses = [
         (
             "/apis/example.com/v1",
             json!({"resources": [{"name": "clonesets", "kind": "CloneSet", "namespaced": true}]}),
@@ -179,10 +185,10 @@ async fn pods_of_a_custom_workload_are_counted_by_its_scale() {
     let allows_one = |budget: &Value| {
         budget["status"]["expectedPods"] == 3 && budget["status"]["disruptionsAllowed"] == 1
     };
-    testing::work_until_changed(
+    testing::run_until_object_matches(
         &[start],
         objects,
-        documents,
+        responses,
         ("policy/v1/poddisruptionbudgets", "n/b"),
         allows_one,
     )
@@ -208,7 +214,7 @@ async fn pdb_sync_fails_if_a_pods_controller_is_missing() {
         "metadata": metadata,
         "spec": spec,
     });
-    let says_why = |budget: &Value| {
+    let has_reason = |budget: &Value| {
         budget["status"]["conditions"][0]["message"] == "found no controllers for pod \"a\""
     };
     for name in ["web", "other"] {
@@ -220,12 +226,12 @@ async fn pdb_sync_fails_if_a_pods_controller_is_missing() {
             "spec": {"replicas": 1},
         });
         let objects = [budget.clone(), pod.clone(), set];
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             objects,
             [],
             ("policy/v1/poddisruptionbudgets", "n/b"),
-            says_why,
+            has_reason,
         )
         .await;
     }
@@ -244,7 +250,7 @@ async fn terminating_pdb_is_still_reconciled() {
     });
     let allows_none =
         |budget: &Value| budget["status"]["conditions"][0]["reason"] == "InsufficientPods";
-    testing::work_until_changed(
+    testing::run_until_object_matches(
         &[start],
         [budget],
         [],
@@ -275,7 +281,7 @@ async fn owner_name_cannot_inject_a_request_path() {
     });
     let path = "/api/v1/namespaces/n/services/s/proxy/admin";
     assert_eq!(
-        testing::requests_within(&[start], [budget, pod], [], Duration::from_secs(1), path).await,
+        testing::count_requests(&[start], [budget, pod], [], Duration::from_secs(1), path).await,
         0
     );
 }

@@ -30,7 +30,7 @@ pub enum ScaleError {
 }
 
 /// `Ok(None)` for a pod without a controller.
-pub type Size = Result<Option<WorkloadScale>, ScaleError>;
+pub type ScaleResult = Result<Option<WorkloadScale>, ScaleError>;
 
 /// Whether an informer caches the owner's kind.
 fn has_informer(owner: &OwnerReference) -> bool {
@@ -41,21 +41,24 @@ fn has_informer(owner: &OwnerReference) -> bool {
 }
 
 /// Reads the scale subresource of each uncached workload once. Returns the results by UID.
-pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Size> {
+pub async fn read_uncached_scales(
+    context: &Context,
+    pods: &[Arc<Pod>],
+) -> BTreeMap<String, ScaleResult> {
     let owners =
         pods.iter().filter_map(|pod| Some((&pod.metadata.namespace, pod.metadata.controller()?)));
-    let others: BTreeMap<_, _> = owners
+    let uncached: BTreeMap<_, _> = owners
         .filter(|(_, owner)| !has_informer(owner))
         .map(|(namespace, owner)| (&owner.uid, (namespace, owner)))
         .collect();
-    let mut sizes = BTreeMap::new();
-    for (uid, (namespace, owner)) in others {
-        let found = async {
+    let mut scales = BTreeMap::new();
+    for (uid, (namespace, owner)) in uncached {
+        let request = async {
             let resource =
-                discovery::of_kind(context.client(), &owner.api_version, &owner.kind).await?;
+                discovery::resolve_kind(context.client(), &owner.api_version, &owner.kind).await?;
             scale::read(context.client(), resource, namespace, &owner.name).await
         };
-        let size = match found.await {
+        let result = match request.await {
             Ok(scale) => Ok((scale.metadata.uid == *uid)
                 .then(|| WorkloadScale { uid: uid.clone(), replicas: scale.spec.replicas })),
             Err(error) if error.is_not_found() => Err(ScaleError::NotScalable {
@@ -65,66 +68,70 @@ pub async fn other_sizes(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<Strin
             Err(error) => Err(ScaleError::Request(Arc::new(error))),
         };
         // One failure makes the total unknown, so stop there.
-        let is_known = size.is_ok();
-        sizes.insert(uid.clone(), size);
-        if !is_known {
+        let succeeded = result.is_ok();
+        scales.insert(uid.clone(), result);
+        if !succeeded {
             break;
         }
     }
-    sizes
+    scales
 }
 
-/// The replica count of a pod's workload. `others` is the result of `other_sizes`.
-pub fn size(context: &Context, others: &BTreeMap<String, Size>, pod: &Pod) -> Size {
+/// The replica count of a pod's workload. `uncached` is the result of `read_uncached_scales`.
+pub fn workload_scale(
+    context: &Context,
+    uncached: &BTreeMap<String, ScaleResult>,
+    pod: &Pod,
+) -> ScaleResult {
     let Some(owner) = pod.metadata.controller() else { return Ok(None) };
-    let found = if has_informer(owner) {
-        cached_size(context, &pod.metadata.namespace, owner)
+    let scale = if has_informer(owner) {
+        cached_scale(context, &pod.metadata.namespace, owner)
     } else {
-        // `other_sizes` stops at its first error, so use that error for a missing entry.
-        others
+        // `read_uncached_scales` stops at its first error, so use that error for a missing entry.
+        uncached
             .get(&owner.uid)
-            .or_else(|| others.values().find(|size| size.is_err()))
+            .or_else(|| uncached.values().find(|result| result.is_err()))
             .cloned()
             .unwrap_or(Ok(None))?
     };
     // Ignoring a missing workload would count its pods as healthy but not as expected, allowing too
     // many disruptions.
-    found.map(Some).ok_or_else(|| ScaleError::NoController(pod.metadata.name.clone()))
+    scale.map(Some).ok_or_else(|| ScaleError::NoController(pod.metadata.name.clone()))
 }
 
-/// The scale of a cached workload; `None` if it was deleted, even if recreated under
-/// the same name.
-fn cached_size(
+/// The scale of a cached workload; `None` if it was deleted, even if recreated under the same name.
+fn cached_scale(
     context: &Context,
     namespace: &str,
     owner: &OwnerReference,
 ) -> Option<WorkloadScale> {
-    let own = |meta: &Meta, replicas: i64| {
+    let scale_if_owner = |meta: &Meta, replicas: i64| {
         (meta.uid == owner.uid).then(|| WorkloadScale { uid: meta.uid.clone(), replicas })
     };
     match owner.kind.as_str() {
         "ReplicaSet" => {
             let set = context.replica_sets.get(namespace, &owner.name)?;
-            let size = own(&set.metadata, set.spec.replicas)?;
-            let above = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind);
-            let above = above.and_then(|owner| {
+            let result = scale_if_owner(&set.metadata, set.spec.replicas)?;
+            let deployment_owner =
+                set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind);
+            let deployment_owner = deployment_owner.and_then(|owner| {
                 context
                     .deployments
                     .get(namespace, &owner.name)
                     .filter(|deployment| deployment.metadata.uid == owner.uid)
             });
-            Some(above.map_or(size, |deployment| WorkloadScale {
+            Some(deployment_owner.map_or(result, |deployment| WorkloadScale {
                 uid: deployment.metadata.uid.clone(),
                 replicas: deployment.spec.replicas,
             }))
         }
         "ReplicationController" => {
-            let one = context.replication_controllers.get(namespace, &owner.name)?;
-            own(&one.0.metadata, one.0.spec.replicas)
+            let controller = context.replication_controllers.get(namespace, &owner.name)?;
+            scale_if_owner(&controller.0.metadata, controller.0.spec.replicas)
         }
         _ => {
             let set = context.stateful_sets.get(namespace, &owner.name)?;
-            own(&set.metadata, set.spec.replicas)
+            scale_if_owner(&set.metadata, set.spec.replicas)
         }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Service, ServicePort, TrafficDistribution, arrange::Group, topology};
+use super::{Service, ServicePort, TrafficDistribution, plan::EndpointGroup, topology};
 use crate::{
     model::{IntOrString, Pod, condition_type},
     node_lifecycle::Node,
@@ -15,21 +15,23 @@ use crate::{
 pub const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// Looks up a Node by name.
-pub type Nodes<'a> = &'a dyn Fn(&str) -> Option<Arc<Node>>;
+pub type NodeLookup<'a> = &'a dyn Fn(&str) -> Option<Arc<Node>>;
 
 /// Resolves `targetPort` for a pod; a named port is looked up in its containers.
-pub fn target(port: &ServicePort, pod: &Pod) -> Option<u16> {
+pub fn resolve_target_port(port: &ServicePort, pod: &Pod) -> Option<u16> {
     match &port.target_port {
         Some(IntOrString::String(name)) => {
-            let beside = pod.spec.init_containers.iter().filter(|container| container.is_sidecar());
+            let sidecars =
+                pod.spec.init_containers.iter().filter(|container| container.is_sidecar());
             let ports =
-                pod.spec.containers.iter().chain(beside).flat_map(|container| &container.ports);
-            let protocol =
-                |own: &str| if own.is_empty() { "TCP".to_owned() } else { own.to_owned() };
-            let mut named = ports.filter(|own| {
-                own.name == *name && protocol(&own.protocol) == protocol(&port.protocol)
+                pod.spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports);
+            let protocol = |declared: &str| {
+                if declared.is_empty() { "TCP".to_owned() } else { declared.to_owned() }
+            };
+            let mut named = ports.filter(|declared| {
+                declared.name == *name && protocol(&declared.protocol) == protocol(&port.protocol)
             });
-            named.next().map(|own| own.container_port)
+            named.next().map(|declared| declared.container_port)
         }
         Some(IntOrString::Int(number)) => {
             u16::try_from(*number).ok().filter(|number| *number != 0).or(Some(port.port))
@@ -44,8 +46,8 @@ pub fn address_type(address: &str) -> &'static str {
 }
 
 /// Whether a pod can be an endpoint: it has an IP and is not terminal.
-pub fn counts(pod: &Pod) -> bool {
-    !pod.has_ended() && pod.status.pod_ips.iter().any(|ip| !ip.ip.is_empty())
+pub fn is_endpoint_candidate(pod: &Pod) -> bool {
+    !pod.is_terminal() && pod.status.pod_ips.iter().any(|ip| !ip.ip.is_empty())
 }
 
 /// The endpoint's `targetRef` for a pod.
@@ -54,7 +56,7 @@ pub fn target_reference(pod: &Pod) -> Value {
     json!({ "kind": "Pod", "namespace": meta.namespace, "name": meta.name, "uid": meta.uid })
 }
 
-fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Option<Value> {
+fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: NodeLookup<'_>) -> Option<Value> {
     let addresses = pod
         .status
         .pod_ips
@@ -66,7 +68,7 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
         return None;
     }
     let serving = pod.is_ready();
-    let terminating = pod.metadata.is_deleted();
+    let terminating = pod.metadata.is_terminating();
     let ready = service.spec.publish_not_ready_addresses || (serving && !terminating);
     let mut endpoint = json!({
         "addresses": addresses,
@@ -106,11 +108,11 @@ fn endpoint(service: &Service, pod: &Pod, family: &str, nodes: Nodes<'_>) -> Opt
 /// Address types of a Service's slices.
 fn families(service: &Service) -> Vec<&str> {
     if service.spec.ip_families.is_empty() {
-        let own = &service.spec.cluster_ip;
-        return vec![if own.is_empty() || service.is_headless() {
+        let cluster_ip = &service.spec.cluster_ip;
+        return vec![if cluster_ip.is_empty() || service.is_headless() {
             "IPv4"
         } else {
-            address_type(own)
+            address_type(cluster_ip)
         }];
     }
     service.spec.ip_families.iter().map(String::as_str).collect()
@@ -118,26 +120,33 @@ fn families(service: &Service) -> Vec<&str> {
 
 /// A Service's desired endpoints, grouped by address type and ports. `pods` are the pods in its
 /// namespace.
-pub fn wanted(service: &Service, pods: &[Arc<Pod>], nodes: Nodes<'_>) -> Vec<Group> {
-    let mut groups: Vec<Group> = Vec::new();
+pub fn desired_groups(
+    service: &Service,
+    pods: &[Arc<Pod>],
+    nodes: NodeLookup<'_>,
+) -> Vec<EndpointGroup> {
+    let mut groups: Vec<EndpointGroup> = Vec::new();
     for family in families(service) {
-        let before = groups.len();
-        for pod in pods.iter().filter(|pod| service.selects(&pod.metadata.labels) && counts(pod)) {
+        let family_start = groups.len();
+        for pod in pods
+            .iter()
+            .filter(|pod| service.selects(&pod.metadata.labels) && is_endpoint_candidate(pod))
+        {
             let Some(endpoint) = endpoint(service, pod, family, nodes) else { continue };
             let ports: Value =
                 service.spec.ports.iter().filter_map(|port| slice_port(port, pod)).collect();
-            match groups[before..].iter_mut().find(|group| group.ports == ports) {
+            match groups[family_start..].iter_mut().find(|group| group.ports == ports) {
                 Some(group) => group.endpoints.push(endpoint),
-                None => groups.push(Group {
+                None => groups.push(EndpointGroup {
                     address_type: family.to_owned(),
                     ports,
                     endpoints: vec![endpoint],
                 }),
             }
         }
-        if groups.len() == before {
+        if groups.len() == family_start {
             // An empty placeholder slice shows that a Service without pods has been reconciled.
-            groups.push(Group {
+            groups.push(EndpointGroup {
                 address_type: family.to_owned(),
                 ports: json!([]),
                 endpoints: Vec::new(),
@@ -148,19 +157,22 @@ pub fn wanted(service: &Service, pods: &[Arc<Pod>], nodes: Nodes<'_>) -> Vec<Gro
 }
 
 fn slice_port(port: &ServicePort, pod: &Pod) -> Option<Value> {
-    let mut one =
-        json!({ "name": port.name, "protocol": port.protocol, "port": target(port, pod)? });
+    let mut entry = json!({
+        "name": port.name,
+        "protocol": port.protocol,
+        "port": resolve_target_port(port, pod)?,
+    });
     if let Some(protocol) = &port.app_protocol {
-        one["appProtocol"] = json!(protocol);
+        entry["appProtocol"] = json!(protocol);
     }
-    Some(one)
+    Some(entry)
 }
 
 /// The last-change trigger time: the latest readiness transition of a selected pod, or the
 /// Service's creation.
-pub fn triggered(service: &Service, pods: &[Arc<Pod>]) -> Option<Timestamp> {
-    let own = pods.iter().filter(|pod| service.selects(&pod.metadata.labels));
-    let changes = own.filter_map(|pod| {
+pub fn last_change_trigger_time(service: &Service, pods: &[Arc<Pod>]) -> Option<Timestamp> {
+    let selected = pods.iter().filter(|pod| service.selects(&pod.metadata.labels));
+    let changes = selected.filter_map(|pod| {
         pod.condition(condition_type::READY).and_then(|ready| ready.last_transition_time)
     });
     changes.chain(service.metadata.creation_timestamp).max()

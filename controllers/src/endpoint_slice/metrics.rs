@@ -10,7 +10,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::arrange::{Arrangement, ENDPOINTS_MAX, Group};
+use super::plan::{ENDPOINTS_MAX, EndpointGroup, Plan};
 
 /// The only label of a metric, and its value.
 type Label = [(&'static str, &'static str); 1];
@@ -59,55 +59,58 @@ pub fn register(registry: &mut Registry) {
 
 /// The minimum number of slices for these endpoints. A Service without endpoints has one empty
 /// slice.
-pub(super) fn min_slices(groups: &[Group]) -> usize {
+pub(super) fn min_slices(groups: &[EndpointGroup]) -> usize {
     groups.iter().map(|group| group.endpoints.len().div_ceil(ENDPOINTS_MAX)).sum::<usize>().max(1)
 }
 
-/// Records a Service's arrangement. `least` is the minimum number of slices that it needs.
-pub(super) fn arranged(service: ObjectKey, arrangement: &Arrangement, least: usize) {
-    let create = &arrangement.create;
-    let keep = &arrangement.keep;
+/// Records a Service's plan. `min_slices` is the minimum number of slices that it needs.
+pub(super) fn record_plan(service: ObjectKey, plan: &Plan, min_slices: usize) {
+    let create = &plan.create;
+    let keep = &plan.keep;
     let endpoints = create
         .iter()
         .map(|group| &group.endpoints)
         .chain(keep.iter().map(|(_, endpoints)| endpoints));
-    set(service, Some([endpoints.map(Vec::len).sum(), create.len() + keep.len(), least]));
-    ADDED.observe(arrangement.added as f64);
-    REMOVED.observe(arrangement.removed as f64);
+    update_gauges(
+        service,
+        Some([endpoints.map(Vec::len).sum(), create.len() + keep.len(), min_slices]),
+    );
+    ADDED.observe(plan.added as f64);
+    REMOVED.observe(plan.removed as f64);
 }
 
 /// Removes a Service's contribution from the gauges.
-pub(super) fn forget(service: ObjectKey) {
-    set(service, None);
+pub(super) fn remove_service(service: ObjectKey) {
+    update_gauges(service, None);
 }
 
 /// Resets the gauges when this process stops leading.
-pub(super) fn forget_all() {
+pub(super) fn remove_all_services() {
     let services: Vec<_> = SERVICES.lock().keys().cloned().collect();
-    services.into_iter().for_each(forget);
+    services.into_iter().for_each(remove_service);
 }
 
-fn set(service: ObjectKey, now: Option<[usize; 3]>) {
+fn update_gauges(service: ObjectKey, current: Option<[usize; 3]>) {
     let mut services = SERVICES.lock();
-    let before = match now {
-        Some(now) => services.insert(service, now),
+    let previous = match current {
+        Some(current) => services.insert(service, current),
         None => services.remove(&service),
     };
-    let now = now.unwrap_or_default();
-    let before = before.unwrap_or_default();
-    for (gauge, (now, before)) in
-        [&ENDPOINTS, &SLICES, &SLICES_DESIRED].into_iter().zip(now.into_iter().zip(before))
+    let current = current.unwrap_or_default();
+    let previous = previous.unwrap_or_default();
+    for (gauge, (current, previous)) in
+        [&ENDPOINTS, &SLICES, &SLICES_DESIRED].into_iter().zip(current.into_iter().zip(previous))
     {
-        gauge.inc_by(now as i64 - before as i64);
+        gauge.inc_by(current as i64 - previous as i64);
     }
 }
 
 /// Counts a slice write: `create`, `update` or `delete`.
-pub(super) fn changed(operation: &'static str) {
+pub(super) fn record_change(operation: &'static str) {
     CHANGES.get_or_create(&[("operation", operation)]).inc();
 }
 
 /// Counts a finished Service sync.
-pub(super) fn synced(succeeded: bool) {
+pub(super) fn record_sync(succeeded: bool) {
     SYNCS.get_or_create(&[("result", if succeeded { "success" } else { "error" })]).inc();
 }

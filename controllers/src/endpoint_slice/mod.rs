@@ -1,13 +1,13 @@
 //! The EndpointSlice controller: publishes the addresses of each Service's pods.
 //!
 //! Reads Services, their pods and the pods' nodes; writes EndpointSlices. [`endpoint`] builds the
-//! endpoints and [`arrange`] distributes them over slices, also for
+//! endpoints and [`plan`] distributes them over slices, also for
 //! [`crate::endpoint_slice_mirroring`].
 //! <https://kubernetes.io/docs/concepts/services-networking/endpoint-slices/>
 
-pub mod arrange;
 pub mod endpoint;
 pub mod metrics;
+pub mod plan;
 #[cfg(test)]
 mod tests;
 pub mod topology;
@@ -23,13 +23,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use self::arrange::{Arrangement, Group};
+use self::plan::{EndpointGroup, Plan};
 use crate::{
     context::{BaseContext, context},
-    model::{Bare, IntOrString, Labels, Meta, Pod, objects, open_enum, or_default},
+    model::{
+        IntOrString, Labels, Meta, PartialObjectMetadata, Pod, objects, open_enum, or_default,
+    },
     node_lifecycle::Node,
     pod_control::{Owner, reference},
-    run::{self, Reconciled, batch_period, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, batch_period, ignore_not_found, wait_for_cache},
     shared_informer::SharedInformer,
 };
 
@@ -40,10 +42,10 @@ pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Label that names the controller that manages a slice.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 /// Annotation with the time of the last Pod or Service change that triggered an update.
-pub const TRIGGERED: &str = "endpoints.kubernetes.io/last-change-trigger-time";
+pub const LAST_CHANGE_TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
 /// Label on the Endpoints and EndpointSlices of a headless Service.
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
-const MANAGER: &str = "endpointslice-controller.k8s.io";
+const CONTROLLER_NAME: &str = "endpointslice-controller.k8s.io";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -110,7 +112,7 @@ impl Service {
 /// An EndpointSlice.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Slice {
+pub struct EndpointSlice {
     pub metadata: Meta,
     /// `IPv4`, `IPv6` or `FQDN`.
     pub address_type: String,
@@ -118,45 +120,45 @@ pub struct Slice {
     pub ports: Value,
 }
 
-objects!(Service, Slice);
+objects!(Service, EndpointSlice);
 
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("endpoint_slice");
     run::enqueue_changed(&context.services, &queue);
-    let add = Arc::clone(&queue);
+    let handler_queue = Arc::clone(&queue);
     let nodes = Arc::clone(&context.nodes);
     // Each write is sent to every node.
-    let enqueue = move |key| add.add_after(key, batch_period(nodes.count()));
-    on_services_of_pods(&context.services, &context.pods, enqueue.clone());
+    let enqueue = move |key| handler_queue.add_after(key, batch_period(nodes.count()));
+    on_pod_endpoint_change(&context.services, &context.pods, enqueue.clone());
     enqueue_topology_aware(context, &queue);
-    context.endpoint_slices.on_version(move |slice| {
+    context.endpoint_slices.on_old_and_new(move |slice| {
         let meta = &slice.metadata;
-        if meta.label(MANAGED_BY) == MANAGER {
+        if meta.label(MANAGED_BY) == CONTROLLER_NAME {
             enqueue(ObjectKey::new(meta.namespace.clone(), meta.label(SERVICE_NAME)));
         }
     });
     let work = run::controller(context, &queue, "endpoint_slice", cancel, reconcile_with_metrics);
     Box::pin(async move {
         work.await;
-        metrics::forget_all();
+        metrics::remove_all_services();
     })
 }
 
 /// Calls `enqueue` for the Services of each pod whose endpoint changes.
-pub fn on_services_of_pods(
+pub fn on_pod_endpoint_change(
     services: &Arc<SharedInformer<Service>>,
     pods: &SharedInformer<Pod>,
     enqueue: impl Fn(ObjectKey) + Send + Sync + 'static,
 ) {
-    let all = Arc::clone(services);
+    let cache = Arc::clone(services);
     pods.on_change(move |change| {
         let project = |pod: &Pod| {
             let meta = &pod.metadata;
-            endpoint::counts(pod).then(|| {
+            endpoint::is_endpoint_candidate(pod).then(|| {
                 (
                     meta.labels.clone(),
-                    meta.is_deleted(),
+                    meta.is_terminating(),
                     pod.is_ready(),
                     pod.status.pod_ips.clone(),
                     pod.spec.node_name.clone(),
@@ -166,7 +168,7 @@ pub fn on_services_of_pods(
         if change.old.as_deref().and_then(project) == change.new.as_deref().and_then(project) {
             return;
         }
-        let services = all.in_namespace(&change.key.namespace);
+        let services = cache.in_namespace(&change.key.namespace);
         for pod in change.old.iter().chain(&change.new) {
             let selecting = services.iter().filter(|service| service.selects(&pod.metadata.labels));
             selecting.for_each(|service| enqueue(service.metadata.key()));
@@ -176,20 +178,20 @@ pub fn on_services_of_pods(
 
 /// Enqueues the Services that use topology aware routing whenever a zone's allocatable CPU changes.
 fn enqueue_topology_aware(context: &Arc<Context>, queue: &Arc<WorkQueue<ObjectKey>>) {
-    let all = Arc::clone(context);
-    let add = Arc::clone(queue);
+    let handler_context = Arc::clone(context);
+    let handler_queue = Arc::clone(queue);
     context.nodes.on_change(move |change| {
-        let part = |node: &Option<Arc<Node>>| {
+        let zone_and_cpu = |node: &Option<Arc<Node>>| {
             node.as_deref()
                 .and_then(topology::zone_and_cpu)
-                .map(|(zone, own)| (zone.to_owned(), own))
+                .map(|(zone, cpu)| (zone.to_owned(), cpu))
         };
-        if part(&change.old) != part(&change.new) {
-            let services = all.services.list();
+        if zone_and_cpu(&change.old) != zone_and_cpu(&change.new) {
+            let services = handler_context.services.list();
             services
                 .iter()
                 .filter(|service| topology::is_enabled(&service.metadata))
-                .for_each(|service| add.add(service.metadata.key()));
+                .for_each(|service| handler_queue.add(service.metadata.key()));
         }
     });
 }
@@ -205,9 +207,9 @@ pub fn labels(service: &Service) -> Labels {
     labels
 }
 
-async fn reconcile_with_metrics(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_with_metrics(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let result = reconcile(context, key).await;
-    metrics::synced(result.is_ok());
+    metrics::record_sync(result.is_ok());
     result
 }
 
@@ -219,55 +221,69 @@ fn has_endpoints(service: &Service) -> bool {
 
 /// Partitions slices by whether they reference the UID of `owner`. The second list is left over
 /// from a deleted owner with the same name.
-pub fn of_owner(slices: Vec<Arc<Slice>>, owner: &Meta) -> (Vec<Arc<Slice>>, Vec<Arc<Slice>>) {
+pub fn partition_by_owner(
+    slices: Vec<Arc<EndpointSlice>>,
+    owner: &Meta,
+) -> (Vec<Arc<EndpointSlice>>, Vec<Arc<EndpointSlice>>) {
     slices.into_iter().partition(|slice| {
-        slice.metadata.owner_references.iter().any(|known| known.uid == owner.uid)
+        slice
+            .metadata
+            .owner_references
+            .iter()
+            .any(|owner_reference| owner_reference.uid == owner.uid)
     })
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(service) =
         context.services.get(&key.namespace, &key.name).filter(|service| has_endpoints(service))
     else {
-        metrics::forget(key);
+        metrics::remove_service(key);
         return Ok(None);
     };
     let pods = context.pods.candidates(&key.namespace, &service.spec.selector);
-    let mut groups = endpoint::wanted(&service, &pods, &|name| context.nodes.get("", name));
-    let existing = context.endpoint_slices.of_service(&key.namespace, &key.name);
-    let existing =
-        existing.into_iter().filter(|slice| slice.metadata.label(MANAGED_BY) == MANAGER).collect();
-    let (existing, others) = of_owner(existing, &service.metadata);
+    let mut groups = endpoint::desired_groups(&service, &pods, &|name| context.nodes.get("", name));
+    let existing = context.endpoint_slices.by_service(&key.namespace, &key.name);
+    let existing = existing
+        .into_iter()
+        .filter(|slice| slice.metadata.label(MANAGED_BY) == CONTROLLER_NAME)
+        .collect();
+    let (existing, stale) = partition_by_owner(existing, &service.metadata);
     if topology::is_enabled(&service.metadata) {
         apply_topology_hints(&context, &service, &mut groups, &existing);
     }
-    let least = metrics::min_slices(&groups);
-    let mut arrangement = arrange::arrange(&existing, groups);
-    if service.metadata.is_deleted() {
+    let min_slices = metrics::min_slices(&groups);
+    let mut plan = plan::plan(&existing, groups);
+    if service.metadata.is_terminating() {
         // A terminating Service still routes to its pods, but new slices would block its deletion.
-        arrangement.create.clear();
+        plan.create.clear();
     } else {
-        arrangement.delete.extend(others);
+        plan.delete.extend(stale);
     }
-    metrics::arranged(key.clone(), &arrangement, least);
+    metrics::record_plan(key.clone(), &plan, min_slices);
     let mut labels = labels(&service);
     labels.insert(SERVICE_NAME.to_owned(), key.name.clone());
-    labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
+    labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
     let mut annotations = Labels::new();
-    if let Some(at) = endpoint::triggered(&service, &pods) {
-        annotations.insert(TRIGGERED.to_owned(), at.to_string());
+    if let Some(at) = endpoint::last_change_trigger_time(&service, &pods) {
+        annotations.insert(LAST_CHANGE_TRIGGER_TIME.to_owned(), at.to_string());
     }
     let owner = Owner { key: SERVICES, meta: &service.metadata };
-    let frame =
-        SliceTemplate { owner, labels, annotations, is_mirror: false, changed: metrics::changed };
-    if let Err(error) = write(&context, &context.endpoint_slices, &frame, arrangement).await {
+    let template = SliceTemplate {
+        owner,
+        labels,
+        annotations,
+        is_mirror: false,
+        on_write: metrics::record_change,
+    };
+    if let Err(error) = apply_plan(&context, &context.endpoint_slices, &template, plan).await {
         if !error.is_namespace_terminating() && !error.is_conflict() {
-            let words = format!("Error updating Endpoint Slices for Service {key}: {error}");
+            let message = format!("Error updating Endpoint Slices for Service {key}: {error}");
             context.recorder.by("endpoint-slice-controller").event(
                 &reference(&service.metadata, SERVICES),
                 EventType::Warning,
                 "FailedToUpdateEndpointSlices",
-                words,
+                message,
             );
         }
         return Err(error);
@@ -280,31 +296,31 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 fn apply_topology_hints(
     context: &Context,
     service: &Service,
-    groups: &mut [Group],
-    existing: &[Arc<Slice>],
+    groups: &mut [EndpointGroup],
+    existing: &[Arc<EndpointSlice>],
 ) {
     let shares = topology::shares(&context.nodes.list());
-    let tell = |type_, reason, words: String| {
+    let record_event = |type_, reason, message: String| {
         context.recorder.by("endpoint-slice-controller").event(
             &reference(&service.metadata, SERVICES),
             type_,
             reason,
-            words,
+            message,
         );
     };
-    let mut had_hints = !topology::hinted(existing).is_empty();
+    let mut had_hints = !topology::existing_hints(existing).is_empty();
     let types: BTreeSet<String> = groups.iter().map(|group| group.address_type.clone()).collect();
     for address_type in types {
-        match topology::hint(groups, &address_type, shares.as_ref(), existing) {
+        match topology::set_hints(groups, &address_type, shares.as_ref(), existing) {
             Ok(()) if had_hints => {}
             Ok(()) => {
-                let words =
+                let message =
                     format!("Topology Aware Hints has been enabled, addressType: {address_type}");
-                tell(EventType::Normal, "TopologyAwareHintsEnabled", words);
+                record_event(EventType::Normal, "TopologyAwareHintsEnabled", message);
                 had_hints = true;
             }
             Err(error) => {
-                tell(
+                record_event(
                     EventType::Warning,
                     "TopologyAwareHintsDisabled",
                     format!("{error}, addressType: {address_type}"),
@@ -323,54 +339,59 @@ pub struct SliceTemplate<'a> {
     /// Endpoints propagate.
     pub is_mirror: bool,
     /// Called after each slice write with `create`, `update` or `delete`.
-    pub changed: fn(&'static str),
+    pub on_write: fn(&'static str),
 }
 
 /// Compares two lists, treating an absent list as empty.
-fn same(have: &Value, want: &[Value]) -> bool {
-    have.as_array().map_or(&[][..], Vec::as_slice) == want
+fn lists_equal(current: &Value, desired: &[Value]) -> bool {
+    current.as_array().map_or(&[][..], Vec::as_slice) == desired
 }
 
-/// Builds the merge patch that turns the map `have` into `want`.
-fn replacing(have: &Labels, want: &Labels) -> Value {
-    let gone = have
+/// Builds the merge patch that turns the map `current` into `desired`.
+fn replacement_patch(current: &Labels, desired: &Labels) -> Value {
+    let removed = current
         .keys()
-        .filter(|name| !want.contains_key(*name))
+        .filter(|name| !desired.contains_key(*name))
         .map(|name| (name.clone(), Value::Null));
-    gone.chain(want.iter().map(|(name, value)| (name.clone(), json!(value))))
+    removed
+        .chain(desired.iter().map(|(name, value)| (name.clone(), json!(value))))
         .collect::<serde_json::Map<_, _>>()
         .into()
 }
 
-/// Creates, updates and deletes slices to match the arrangement. Skips unchanged slices.
-pub async fn write(
+/// Creates, updates and deletes slices to match the plan. Skips unchanged slices.
+pub async fn apply_plan(
     context: &BaseContext,
-    cache: &SharedInformer<Slice>,
-    frame: &SliceTemplate<'_>,
-    arrangement: Arrangement,
+    cache: &SharedInformer<EndpointSlice>,
+    template: &SliceTemplate<'_>,
+    plan: Plan,
 ) -> Result<(), Error> {
-    let namespace = &frame.owner.meta.namespace;
+    let namespace = &template.owner.meta.namespace;
     let client = context.client();
-    for (slice, endpoints) in arrangement.keep {
+    for (slice, endpoints) in plan.keep {
         let meta = &slice.metadata;
         // A change of the trigger time alone does not justify a write.
-        let others = |annotations: &Labels| {
+        let without_trigger_time = |annotations: &Labels| {
             annotations
                 .iter()
-                .filter(|(name, _)| *name != TRIGGERED)
+                .filter(|(name, _)| *name != LAST_CHANGE_TRIGGER_TIME)
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect::<Labels>()
         };
-        let is_annotated =
-            !frame.is_mirror || others(&meta.annotations) == others(&frame.annotations);
-        if same(&slice.endpoints, &endpoints) && *meta.labels == frame.labels && is_annotated {
+        let annotations_match = !template.is_mirror
+            || without_trigger_time(&meta.annotations)
+                == without_trigger_time(&template.annotations);
+        if lists_equal(&slice.endpoints, &endpoints)
+            && *meta.labels == template.labels
+            && annotations_match
+        {
             continue;
         }
-        let labels = replacing(&meta.labels, &frame.labels);
-        let annotations = if frame.is_mirror {
-            replacing(&meta.annotations, &frame.annotations)
+        let labels = replacement_patch(&meta.labels, &template.labels);
+        let annotations = if template.is_mirror {
+            replacement_patch(&meta.annotations, &template.annotations)
         } else {
-            json!(frame.annotations)
+            json!(template.annotations)
         };
         let patch = json!({
             "metadata": {
@@ -380,50 +401,59 @@ pub async fn write(
             },
             "endpoints": endpoints,
         });
-        let written = client
-            .patch::<Bare>(ENDPOINT_SLICES, namespace, &meta.name, None, Patch::Merge(patch))
+        let result = client
+            .patch::<PartialObjectMetadata>(
+                ENDPOINT_SLICES,
+                namespace,
+                &meta.name,
+                None,
+                Patch::Merge(patch),
+            )
             .await;
-        match written {
+        match result {
             Ok(slice) => {
-                (frame.changed)("update");
+                (template.on_write)("update");
                 let version = slice.metadata.resource_version;
-                let shown = |now: &Slice| {
-                    now.metadata.resource_version != meta.resource_version
-                        || now.metadata.resource_version == version
+                let is_updated = |cached: &EndpointSlice| {
+                    cached.metadata.resource_version != meta.resource_version
+                        || cached.metadata.resource_version == version
                 };
-                wait_for_cache(|| cache.get(namespace, &meta.name).is_none_or(|now| shown(&now)))
-                    .await;
+                wait_for_cache(|| {
+                    cache.get(namespace, &meta.name).is_none_or(|cached| is_updated(&cached))
+                })
+                .await;
             }
             Err(error) => ignore_not_found(Err(error))?,
         }
     }
-    for Group { address_type, ports, endpoints } in arrangement.create {
+    for EndpointGroup { address_type, ports, endpoints } in plan.create {
         let body = json!({
             "apiVersion": "discovery.k8s.io/v1",
             "kind": "EndpointSlice",
             "metadata": {
-                "generateName": format!("{}-", frame.owner.meta.name),
-                "labels": frame.labels,
-                "annotations": frame.annotations,
-                "ownerReferences": [frame.owner.controller()],
+                "generateName": format!("{}-", template.owner.meta.name),
+                "labels": template.labels,
+                "annotations": template.annotations,
+                "ownerReferences": [template.owner.controller()],
             },
             "addressType": address_type,
             "endpoints": endpoints,
             "ports": ports,
         });
-        let made: Bare = client.create(ENDPOINT_SLICES, namespace, &body).await?;
-        (frame.changed)("create");
+        let created: PartialObjectMetadata =
+            client.create(ENDPOINT_SLICES, namespace, &body).await?;
+        (template.on_write)("create");
         // Wait for the cache, or the next reconcile would create the slice again.
-        wait_for_cache(|| cache.get(namespace, &made.metadata.name).is_some()).await;
+        wait_for_cache(|| cache.get(namespace, &created.metadata.name).is_some()).await;
     }
-    for slice in arrangement.delete {
+    for slice in plan.delete {
         let meta = &slice.metadata;
         ignore_not_found(
             client
                 .delete(ENDPOINT_SLICES, namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
                 .await,
         )?;
-        (frame.changed)("delete");
+        (template.on_write)("delete");
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Table tests of Service endpoints, and tests of the controller against the fake API server.
 #![allow(clippy::unwrap_used)]
 
-use super::{endpoint::wanted, *};
+use super::{endpoint::desired_groups, *};
 use crate::{node_lifecycle::Node, testing};
 
 fn service(extra: Value) -> Service {
@@ -47,10 +47,10 @@ fn node(_: &str) -> Option<Arc<Node>> {
 
 #[test]
 fn endpoint_conditions_reflect_pod_state() {
-    let mut ending = (*pod("c", 8080, "True")).clone();
-    ending.metadata.deletion_timestamp = Some(jiff::Timestamp::UNIX_EPOCH);
-    let pods = [pod("a", 8080, "True"), pod("b", 8080, "False"), Arc::new(ending)];
-    let groups = wanted(&service(json!({})), &pods, &node);
+    let mut terminating = (*pod("c", 8080, "True")).clone();
+    terminating.metadata.deletion_timestamp = Some(jiff::Timestamp::UNIX_EPOCH);
+    let pods = [pod("a", 8080, "True"), pod("b", 8080, "False"), Arc::new(terminating)];
+    let groups = desired_groups(&service(json!({})), &pods, &node);
     assert_eq!((groups.len(), &groups[0].ports[0]["port"]), (1, &json!(8080)));
     let show = |endpoint: &Value| {
         let conditions = &endpoint["conditions"];
@@ -60,12 +60,13 @@ fn endpoint_conditions_reflect_pod_state() {
             conditions["terminating"] == true,
         )
     };
-    let shown: Vec<_> = groups[0].endpoints.iter().map(show).collect();
-    assert_eq!(shown, [(true, true, false), (false, false, false), (false, true, true)]);
-    let published = wanted(&service(json!({"publishNotReadyAddresses": true})), &pods, &node);
-    let shown: Vec<_> = published[0].endpoints.iter().map(show).collect();
+    let actual: Vec<_> = groups[0].endpoints.iter().map(show).collect();
+    assert_eq!(actual, [(true, true, false), (false, false, false), (false, true, true)]);
+    let published =
+        desired_groups(&service(json!({"publishNotReadyAddresses": true})), &pods, &node);
+    let actual: Vec<_> = published[0].endpoints.iter().map(show).collect();
     assert_eq!(
-        shown,
+        actual,
         [(true, true, false), (true, false, false), (true, true, true)],
         "publishNotReadyAddresses overrides only the ready condition"
     );
@@ -76,24 +77,25 @@ fn endpoints_are_grouped_by_ports_and_ip_family() {
     let a = pod("a", 8080, "True");
     let b = pod("b", 9090, "True");
     assert_eq!(
-        wanted(&service(json!({})), &[Arc::clone(&a), b], &node).len(),
+        desired_groups(&service(json!({})), &[Arc::clone(&a), b], &node).len(),
         2,
         "different named ports"
     );
-    let dual = wanted(&service(json!({"ipFamilies": ["IPv4", "IPv6"]})), &[Arc::clone(&a)], &node);
+    let dual =
+        desired_groups(&service(json!({"ipFamilies": ["IPv4", "IPv6"]})), &[Arc::clone(&a)], &node);
     let addresses: Vec<_> = dual
         .iter()
         .map(|group| (group.address_type.as_str(), &group.endpoints[0]["addresses"][0]))
         .collect();
     assert_eq!(addresses, [("IPv4", &json!("10.0.0.1")), ("IPv6", &json!("fd00::1"))]);
-    let none = wanted(&service(json!({})), &[], &node);
+    let none = desired_groups(&service(json!({})), &[], &node);
     assert_eq!((none.len(), none[0].endpoints.len(), &none[0].ports), (1, 0, &json!([])));
 }
 
 #[test]
 fn traffic_distribution_sets_hints() {
     let hints = |distribution: &str| {
-        let groups = wanted(
+        let groups = desired_groups(
             &service(json!({"trafficDistribution": distribution})),
             &[pod("a", 80, "True")],
             &node,
@@ -148,7 +150,7 @@ async fn metrics_count_slices_and_endpoints() {
         })
     };
     let slice = |service: &str, owner: &str| {
-        let labels = json!({SERVICE_NAME: service, MANAGED_BY: MANAGER});
+        let labels = json!({SERVICE_NAME: service, MANAGED_BY: CONTROLLER_NAME});
         json!({
             "apiVersion": "discovery.k8s.io/v1",
             "kind": "EndpointSlice",
@@ -180,7 +182,7 @@ async fn metrics_count_slices_and_endpoints() {
         "endpoint_slice_controller_num_endpoint_slices 2",
         "endpoint_slice_controller_desired_endpoint_slices 2",
     ];
-    let after = testing::work_until_counted(&[start], objects, &lines).await;
+    let after = testing::run_until_metrics_match(&[start], objects, &lines).await;
     assert!(
         after.contains("\nendpoint_slice_controller_num_endpoint_slices 0\n"),
         "the gauges are reset when leadership ends: {after}"
@@ -203,8 +205,8 @@ async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
     });
     let time = std::time::Duration::from_secs(3);
     let path = "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices";
-    assert_eq!(testing::requests_within(&[start], [service.clone()], [], time, path).await, 0);
-    let labels = json!({SERVICE_NAME: "web", MANAGED_BY: MANAGER});
+    assert_eq!(testing::count_requests(&[start], [service.clone()], [], time, path).await, 0);
+    let labels = json!({SERVICE_NAME: "web", MANAGED_BY: CONTROLLER_NAME});
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
@@ -218,8 +220,8 @@ async fn terminating_service_drops_stale_endpoints_and_gets_no_new_slices() {
         "endpoints": [{"addresses": ["10.0.0.9"]}],
     });
     let is_empty = |slice: &Value| slice["endpoints"][0].is_null();
-    let place = ("discovery.k8s.io/v1/endpointslices", "n/web-1");
-    testing::work_until_changed(&[start], [service, slice], [], place, is_empty).await;
+    let object_key = ("discovery.k8s.io/v1/endpointslices", "n/web-1");
+    testing::run_until_object_matches(&[start], [service, slice], [], object_key, is_empty).await;
 }
 
 #[test]

@@ -12,9 +12,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Slice,
-    arrange::{Group, identity, list},
+    EndpointSlice,
     endpoint::ZONE,
+    plan::{EndpointGroup, as_list, endpoint_key},
 };
 use crate::{
     model::{ConditionStatus, Meta, condition_type},
@@ -23,18 +23,18 @@ use crate::{
 
 /// Annotations that enable topology aware routing. The legacy (pre-1.27) annotation is first
 /// because it takes precedence.
-const MODES: [&str; 2] =
+const MODE_ANNOTATIONS: [&str; 2] =
     ["service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode"];
 /// Nodes with any of these labels do not count towards their zone's CPU.
-const EXCLUDED: [&str; 2] =
+const EXCLUDED_NODE_LABELS: [&str; 2] =
     ["node-role.kubernetes.io/control-plane", "node-role.kubernetes.io/master"];
 /// The fraction by which an endpoint's load may exceed its even share.
 const OVERLOAD_MAX: f64 = 0.2;
 
 /// Each zone's fraction of the cluster's allocatable CPU.
-pub type Shares = BTreeMap<String, f64>;
+pub type CpuShares = BTreeMap<String, f64>;
 /// How many endpoints serve each zone.
-type Counts<'a> = BTreeMap<&'a str, f64>;
+type ZoneCounts<'a> = BTreeMap<&'a str, f64>;
 
 /// Why no hints were set. The messages are upstream's.
 #[derive(Debug, thiserror::Error)]
@@ -90,44 +90,45 @@ impl<'a> EndpointTopology<'a> {
 
 /// Whether the Service enables topology aware routing.
 pub fn is_enabled(service: &Meta) -> bool {
-    let mode = MODES.iter().find_map(|name| service.annotations.get(*name));
+    let mode = MODE_ANNOTATIONS.iter().find_map(|name| service.annotations.get(*name));
     mode.is_some_and(|mode| ["Auto", "auto"].contains(&mode.as_str()))
 }
 
 /// A node's zone and allocatable CPU in millicores. `None` if the node is excluded or not ready.
 pub fn zone_and_cpu(node: &Node) -> Option<(&str, i64)> {
-    let is_excluded = EXCLUDED.iter().any(|label| node.metadata.labels.contains_key(*label));
+    let is_excluded =
+        EXCLUDED_NODE_LABELS.iter().any(|label| node.metadata.labels.contains_key(*label));
     let is_ready = node
         .condition(condition_type::READY)
         .is_some_and(|ready| ready.status == ConditionStatus::True);
-    let processors = || node.status.allocatable.cpu.parse::<Quantity>().map_or(0, Quantity::milli);
-    (is_ready && !is_excluded).then(|| (node.metadata.label(ZONE), processors()))
+    let millicores = || node.status.allocatable.cpu.parse::<Quantity>().map_or(0, Quantity::milli);
+    (is_ready && !is_excluded).then(|| (node.metadata.label(ZONE), millicores()))
 }
 
 /// Each zone's CPU share. `None` if a node lacks a zone or allocatable CPU, or if there are fewer
 /// than two zones.
-pub fn shares(nodes: &[Arc<Node>]) -> Option<Shares> {
+pub fn shares(nodes: &[Arc<Node>]) -> Option<CpuShares> {
     let mut zones = BTreeMap::<String, i64>::new();
-    for (zone, processors) in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
-        if zone.is_empty() || processors == 0 {
+    for (zone, millicores) in nodes.iter().filter_map(|node| zone_and_cpu(node)) {
+        if zone.is_empty() || millicores == 0 {
             return None;
         }
-        *zones.entry(zone.to_owned()).or_default() += processors;
+        *zones.entry(zone.to_owned()).or_default() += millicores;
     }
     let total: i64 = zones.values().sum();
     (zones.len() > 1)
-        .then(|| zones.into_iter().map(|(zone, own)| (zone, own as f64 / total as f64)).collect())
+        .then(|| zones.into_iter().map(|(zone, cpu)| (zone, cpu as f64 / total as f64)).collect())
 }
 
 /// Sets hints on the ready endpoints of one address type.
-pub fn hint(
-    groups: &mut [Group],
+pub fn set_hints(
+    groups: &mut [EndpointGroup],
     address_type: &str,
-    shares: Option<&Shares>,
-    existing: &[Arc<Slice>],
+    shares: Option<&CpuShares>,
+    existing: &[Arc<EndpointSlice>],
 ) -> Result<(), HintError> {
-    let of_type = groups.iter_mut().filter(|group| group.address_type == address_type);
-    let ready = of_type
+    let matching_groups = groups.iter_mut().filter(|group| group.address_type == address_type);
+    let ready = matching_groups
         .flat_map(|group| &mut group.endpoints)
         .filter(|endpoint| EndpointTopology::decode(endpoint).conditions.ready == Some(true));
     let mut ready: Vec<&mut Value> = ready.collect();
@@ -135,23 +136,23 @@ pub fn hint(
         .iter()
         .map(|endpoint| EndpointTopology::decode(endpoint).zone.unwrap_or_default().to_owned())
         .collect();
-    let before = hinted(existing);
-    let before: Vec<Option<&str>> =
-        ready.iter().map(|endpoint| before.get(&identity(endpoint)).copied()).collect();
-    let served = allot(shares, &zones, &before)?;
-    for (endpoint, zone) in ready.iter_mut().zip(served) {
+    let previous = existing_hints(existing);
+    let previous: Vec<Option<&str>> =
+        ready.iter().map(|endpoint| previous.get(&endpoint_key(endpoint)).copied()).collect();
+    let assigned = allocate_zones(shares, &zones, &previous)?;
+    for (endpoint, zone) in ready.iter_mut().zip(assigned) {
         endpoint["hints"] = json!({ "forZones": [{ "name": zone }] });
     }
     Ok(())
 }
 
 /// The zone that each endpoint is hinted to serve.
-pub fn hinted(slices: &[Arc<Slice>]) -> BTreeMap<String, &str> {
-    let endpoints = slices.iter().flat_map(|slice| list(&slice.endpoints));
+pub fn existing_hints(slices: &[Arc<EndpointSlice>]) -> BTreeMap<String, &str> {
+    let endpoints = slices.iter().flat_map(|slice| as_list(&slice.endpoints));
     endpoints
         .filter_map(|endpoint| {
             Some((
-                identity(endpoint),
+                endpoint_key(endpoint),
                 EndpointTopology::decode(endpoint).hints.for_zones.first()?.name?,
             ))
         })
@@ -159,10 +160,10 @@ pub fn hinted(slices: &[Arc<Slice>]) -> BTreeMap<String, &str> {
 }
 
 /// Assigns each endpoint a zone to serve, given its own zone and its previous hint.
-fn allot<'a>(
-    shares: Option<&'a Shares>,
+fn allocate_zones<'a>(
+    shares: Option<&'a CpuShares>,
     zones: &'a [String],
-    before: &[Option<&'a str>],
+    previous: &[Option<&'a str>],
 ) -> Result<Vec<&'a str>, HintError> {
     let shares = shares.ok_or(HintError::InsufficientNodeInformation)?;
     let endpoints = zones.len();
@@ -170,57 +171,61 @@ fn allot<'a>(
         return Err(HintError::InsufficientEndpoints { endpoints, zones: shares.len() });
     }
     let total = zones.len() as f64;
-    let least: Counts<'_> = shares
+    let minimum: ZoneCounts<'_> = shares
         .iter()
         .map(|(zone, share)| (zone.as_str(), (share * total / (1.0 + OVERLOAD_MAX)).ceil()))
         .collect();
-    if least.values().sum::<f64>() > total {
+    if minimum.values().sum::<f64>() > total {
         return Err(HintError::OverloadThresholdExceeded { endpoints, zones: shares.len() });
     }
     if zones.iter().any(String::is_empty) {
         return Err(HintError::EndpointWithoutZone);
     }
-    let own = zones.iter().map(String::as_str);
-    let known = |zone: &&str| shares.contains_key(*zone);
-    let kept: Vec<&str> =
-        own.clone().zip(before).map(|(own, before)| before.filter(known).unwrap_or(own)).collect();
+    let local = zones.iter().map(String::as_str);
+    let has_nodes = |zone: &&str| shares.contains_key(*zone);
+    let kept: Vec<&str> = local
+        .clone()
+        .zip(previous)
+        .map(|(local, previous)| previous.filter(has_nodes).unwrap_or(local))
+        .collect();
     let counts = count(&kept);
-    if least.iter().all(|(zone, least)| counts.get(zone).is_some_and(|count| count >= least)) {
+    if minimum.iter().all(|(zone, minimum)| counts.get(zone).is_some_and(|count| count >= minimum))
+    {
         return Ok(kept);
     }
-    let wanted = shares
+    let desired = shares
         .iter()
-        .map(|(zone, share)| (zone.as_str(), (share * total).max(least[zone.as_str()])))
+        .map(|(zone, share)| (zone.as_str(), (share * total).max(minimum[zone.as_str()])))
         .collect();
-    Ok(rebalance(own.collect(), &wanted))
+    Ok(rebalance(local.collect(), &desired))
 }
 
-fn count<'a>(served: &[&'a str]) -> Counts<'a> {
-    let mut counts = Counts::new();
-    served.iter().for_each(|zone| *counts.entry(zone).or_default() += 1.0);
+fn count<'a>(assigned: &[&'a str]) -> ZoneCounts<'a> {
+    let mut counts = ZoneCounts::new();
+    assigned.iter().for_each(|zone| *counts.entry(zone).or_default() += 1.0);
     counts
 }
 
 /// Reassigns endpoints from zones with a surplus to zones with a deficit while that improves the
 /// balance.
-fn rebalance<'a>(mut served: Vec<&'a str>, wanted: &Counts<'a>) -> Vec<&'a str> {
-    let mut counts = count(&served);
+fn rebalance<'a>(mut assigned: Vec<&'a str>, desired: &ZoneCounts<'a>) -> Vec<&'a str> {
+    let mut counts = count(&assigned);
     loop {
-        let lacks = |zone: &str| wanted[zone] - counts.get(zone).copied().unwrap_or_default();
-        let by_need = |one: &&&str, other: &&&str| lacks(one).total_cmp(&lacks(other));
-        let Some(giver) = wanted.keys().min_by(by_need) else { return served };
-        let Some(taker) = wanted.keys().max_by(by_need) else { return served };
-        let spare = -lacks(giver);
-        let need = lacks(taker);
-        if spare < 0.5 || need < 0.5 || (spare < 1.0 && need < 1.0) {
-            return served;
+        let deficit = |zone: &str| desired[zone] - counts.get(zone).copied().unwrap_or_default();
+        let by_need = |left: &&&str, right: &&&str| deficit(left).total_cmp(&deficit(right));
+        let Some(donor) = desired.keys().min_by(by_need) else { return assigned };
+        let Some(recipient) = desired.keys().max_by(by_need) else { return assigned };
+        let surplus = -deficit(donor);
+        let shortfall = deficit(recipient);
+        if surplus < 0.5 || shortfall < 0.5 || (surplus < 1.0 && shortfall < 1.0) {
+            return assigned;
         }
-        let giver = *giver;
-        let taker = *taker;
-        let Some(lent) = served.iter_mut().find(|zone| **zone == giver) else { return served };
-        *lent = taker;
-        *counts.entry(giver).or_default() -= 1.0;
-        *counts.entry(taker).or_default() += 1.0;
+        let donor = *donor;
+        let recipient = *recipient;
+        let Some(moved) = assigned.iter_mut().find(|zone| **zone == donor) else { return assigned };
+        *moved = recipient;
+        *counts.entry(donor).or_default() -= 1.0;
+        *counts.entry(recipient).or_default() += 1.0;
     }
 }
 
@@ -229,33 +234,37 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    /// Runs `allot` with one character per endpoint, naming its zone. Zones `a` and `b` have equal
-    /// CPU, and `c` twice as much.
-    fn served(zones: &str, before: &str) -> Result<String, HintError> {
-        let shares =
-            Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.25), ("c".to_owned(), 0.5)]);
-        let word = |letter: char| if letter == '-' { String::new() } else { letter.to_string() };
-        let zones: Vec<String> = zones.chars().map(word).collect();
-        let before: Vec<String> = before.chars().map(word).collect();
-        let before: Vec<Option<&str>> =
-            (0..zones.len()).map(|index| before.get(index).map(String::as_str)).collect();
-        allot(
+    /// Runs `allocate_zones` with one character per endpoint, naming its zone. Zones `a` and `b`
+    /// have equal CPU, and `c` twice as much.
+    fn hinted_zones(zones: &str, previous: &str) -> Result<String, HintError> {
+        let shares = CpuShares::from([
+            ("a".to_owned(), 0.25),
+            ("b".to_owned(), 0.25),
+            ("c".to_owned(), 0.5),
+        ]);
+        let zone_name =
+            |character: char| if character == '-' { String::new() } else { character.to_string() };
+        let zones: Vec<String> = zones.chars().map(zone_name).collect();
+        let previous: Vec<String> = previous.chars().map(zone_name).collect();
+        let previous: Vec<Option<&str>> =
+            (0..zones.len()).map(|index| previous.get(index).map(String::as_str)).collect();
+        allocate_zones(
             Some(&shares),
             &zones,
-            &before.iter().map(|zone| zone.filter(|zone| !zone.is_empty())).collect::<Vec<_>>(),
+            &previous.iter().map(|zone| zone.filter(|zone| !zone.is_empty())).collect::<Vec<_>>(),
         )
-        .map(|served| served.concat())
+        .map(|assigned| assigned.concat())
     }
 
     #[test]
     fn zones_get_endpoints_in_proportion_to_cpu() {
-        assert_eq!(served("abcc", "").unwrap(), "abcc");
+        assert_eq!(hinted_zones("abcc", "").unwrap(), "abcc");
         assert_eq!(
-            served("aabbbbcc", "").unwrap(),
+            hinted_zones("aabbbbcc", "").unwrap(),
             "aaccbbcc",
             "two endpoints of zone b are reassigned to zone c"
         );
-        let mut spread: Vec<char> = served("aaaaaaaa", "").unwrap().chars().collect();
+        let mut spread: Vec<char> = hinted_zones("aaaaaaaa", "").unwrap().chars().collect();
         spread.sort_unstable();
         assert_eq!(
             spread.into_iter().collect::<String>(),
@@ -266,10 +275,10 @@ mod tests {
 
     #[test]
     fn existing_hints_are_kept_unless_a_zone_is_overloaded() {
-        assert_eq!(served("aabbbbccc", "aaccbbccc").unwrap(), "aaccbbccc");
-        assert_eq!(served("aabbcccc", "aabbbbbb").unwrap(), "aabbcccc");
+        assert_eq!(hinted_zones("aabbbbccc", "aaccbbccc").unwrap(), "aaccbbccc");
+        assert_eq!(hinted_zones("aabbcccc", "aabbbbbb").unwrap(), "aabbcccc");
         assert_eq!(
-            served("aaabbbcccccc", "aaabbbcccccd").unwrap(),
+            hinted_zones("aaabbbcccccc", "aaabbbcccccd").unwrap(),
             "aaabbbcccccc",
             "no node is left in zone d"
         );
@@ -278,22 +287,25 @@ mod tests {
     #[test]
     fn hints_are_disabled_on_overload_or_missing_zone_data() {
         assert!(
-            served("ac", "")
+            hinted_zones("ac", "")
                 .unwrap_err()
                 .to_string()
                 .starts_with("Insufficient number of endpoints (2 endpoints, 3 zones)")
         );
         assert!(
-            served("abc", "").unwrap_err().to_string().starts_with("Unable to allocate minimum")
+            hinted_zones("abc", "")
+                .unwrap_err()
+                .to_string()
+                .starts_with("Unable to allocate minimum")
         );
         assert!(
-            served("abc-", "")
+            hinted_zones("abc-", "")
                 .unwrap_err()
                 .to_string()
                 .starts_with("One or more endpoints do not have a zone")
         );
         assert!(
-            allot(None, &["a".to_owned()], &[None])
+            allocate_zones(None, &["a".to_owned()], &[None])
                 .unwrap_err()
                 .to_string()
                 .starts_with("Insufficient Node information")
@@ -316,12 +328,12 @@ mod tests {
         let two = vec![node("a", "1", "True", "x"), node("b", "3", "True", "x")];
         assert_eq!(
             shares(&two).unwrap(),
-            Shares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)])
+            CpuShares::from([("a".to_owned(), 0.25), ("b".to_owned(), 0.75)])
         );
-        let with = |other| shares(&[two.clone(), vec![other]].concat());
+        let with = |right| shares(&[two.clone(), vec![right]].concat());
         assert_eq!(with(node("", "1", "False", "x")), shares(&two), "not ready");
         assert_eq!(
-            with(node("", "1", "True", EXCLUDED[0])),
+            with(node("", "1", "True", EXCLUDED_NODE_LABELS[0])),
             shares(&two),
             "control-plane nodes are excluded"
         );

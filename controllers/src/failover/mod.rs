@@ -4,9 +4,9 @@
 //!
 //! Each agent reports unresponsive peers in an annotation on its own Node. This controller then
 //! probes the reported node's kubelet port, where the kernel responds even if the agent is down.
-//! `evidence` decides which nodes are lost, and `policy` decides which pods fail over.
+//! `detector` decides which nodes are lost, and `policy` decides which pods fail over.
 
-mod evidence;
+mod detector;
 mod policy;
 mod workloads;
 
@@ -31,12 +31,12 @@ use serde_json::{Value, json};
 use tokio::{net::TcpStream, sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use self::evidence::{Evidence, Probe, Verdict};
+use self::detector::{FailureDetector, ProbeResult, Verdict};
 pub use self::policy::{Delay, ParseDelayError};
 use crate::{
     context::context,
     disruption_target,
-    model::{Pod, second},
+    model::{Pod, truncate_to_seconds},
     node_lifecycle::{Node, zones::EvictionLimiter},
     pod_control::reference,
     run::ignore_not_found,
@@ -46,9 +46,11 @@ context!(Context reads nodes, leases, pods, replica_sets, replication_controller
 
 /// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect
 /// failures.
+#[deprecated(note = "REPORT=>REPORT_ANNOTATION")]
 pub const REPORT: &str = "kontiki.io/silent-peers";
 /// Type of the condition set on a lost Node. On recovery, the condition is removed rather than set
 /// to False.
+#[deprecated(note = "CONDITION=>UNREACHABLE_CONDITION")]
 pub const CONDITION: &str = "Unreachable";
 /// Taint that keeps replacement pods off a lost node, which remains Ready until its Lease expires.
 const TAINT: &str = "kontiki.io/unreachable";
@@ -58,8 +60,8 @@ const TAINT: &str = "kontiki.io/unreachable";
 pub type Report = BTreeMap<String, Option<u32>>;
 
 /// Interval between probe rounds while any node is suspected, and the timeout of each probe.
-const ROUND: Duration = Duration::from_millis(350);
-const PROBES_MAX: usize = 256;
+const PROBE_INTERVAL: Duration = Duration::from_millis(350);
+const CONCURRENT_PROBES_MAX: usize = 256;
 
 fn taint() -> Taint {
     Taint::new(TAINT, NO_SCHEDULE)
@@ -78,24 +80,25 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     workloads::warn_of_unusable_annotations(context);
     let changed = Arc::new(Notify::new());
     let notify = Arc::clone(&changed);
-    context.nodes.on_version(move |node| {
-        if is_marked(node) || evidence::report(node).is_some_and(|report| !report.is_empty()) {
+    context.nodes.on_old_and_new(move |node| {
+        if is_marked(node) || detector::parse_report(node).is_some_and(|report| !report.is_empty())
+        {
             notify.notify_one();
         }
     });
 
     let mut controller = Failover {
         context: Arc::clone(context),
-        evidence: Evidence::default(),
+        detector: FailureDetector::default(),
         limiter: EvictionLimiter::default(),
-        admitted: BTreeSet::new(),
-        kept: BTreeSet::new(),
+        permitted_nodes: BTreeSet::new(),
+        blocked_pods: BTreeSet::new(),
     };
     let work = async move {
         loop {
-            let end = Instant::now() + ROUND;
-            if controller.round().await {
-                tokio::time::sleep_until(end).await
+            let next_round = Instant::now() + PROBE_INTERVAL;
+            if controller.run_round().await {
+                tokio::time::sleep_until(next_round).await
             } else {
                 changed.notified().await
             }
@@ -106,40 +109,42 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 struct Failover {
     context: Arc<Context>,
-    evidence: Evidence,
+    detector: FailureDetector,
     limiter: EvictionLimiter,
     /// Lost nodes whose pod deletions the eviction rate limiter has permitted.
-    admitted: BTreeSet<String>,
+    permitted_nodes: BTreeSet<String>,
     /// UIDs of pods whose failover is blocked by a writable shared volume.
-    kept: BTreeSet<String>,
+    blocked_pods: BTreeSet<String>,
 }
 
 impl Failover {
     /// Probes the suspected nodes and acts on the verdicts. Returns whether another round is
     /// needed.
-    async fn round(&mut self) -> bool {
+    async fn run_round(&mut self) -> bool {
         let context = Arc::clone(&self.context);
         let nodes = context.nodes.list();
-        let probes: Vec<_> = evidence::targets(&nodes).into_iter().map(probe).collect();
-        let probes = futures::stream::iter(probes).buffer_unordered(PROBES_MAX).collect().await;
-        let renewed = |name: &str| context.leases.get("kube-node-lease", name)?.spec.renew_time;
-        let verdicts = self.evidence.update(&nodes, &probes, renewed, Instant::now());
-        self.admitted
+        let probes: Vec<_> = detector::probe_targets(&nodes).into_iter().map(probe).collect();
+        let probes =
+            futures::stream::iter(probes).buffer_unordered(CONCURRENT_PROBES_MAX).collect().await;
+        let lease_renew_time =
+            |name: &str| context.leases.get("kube-node-lease", name)?.spec.renew_time;
+        let verdicts = self.detector.update(&nodes, &probes, lease_renew_time, Instant::now());
+        self.permitted_nodes
             .retain(|name| verdicts.get(name).is_some_and(|verdict| *verdict != Verdict::Alive));
-        if self.admitted.is_empty() {
-            self.kept.clear();
+        if self.permitted_nodes.is_empty() {
+            self.blocked_pods.clear();
         }
         // Count unresponsive nodes as unhealthy in their zone, even though they are still Ready.
-        let silent = verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Alive);
-        self.limiter.count(
+        let unresponsive = verdicts.iter().filter(|(_, verdict)| **verdict != Verdict::Alive);
+        self.limiter.recount(
             &nodes,
-            &silent.map(|(name, _)| name.clone()).collect(),
+            &unresponsive.map(|(name, _)| name.clone()).collect(),
             Timestamp::now(),
         );
         for (name, verdict) in &verdicts {
             let result = match (context.nodes.get("", name), verdict) {
                 (Some(node), Verdict::Alive) => self.unmark(&node).await,
-                (Some(node), Verdict::Lost(silence)) => self.fail_over(&node, *silence).await,
+                (Some(node), Verdict::Lost(outage)) => self.fail_over(&node, *outage).await,
                 _ => Ok(()),
             };
             if let Err(error) = ignore_not_found(result) {
@@ -159,7 +164,7 @@ impl Failover {
         Ok(())
     }
 
-    async fn fail_over(&mut self, node: &Node, silence: Duration) -> Result<(), Error> {
+    async fn fail_over(&mut self, node: &Node, outage: Duration) -> Result<(), Error> {
         let context = Arc::clone(&self.context);
         let name = &node.metadata.name;
         let now = Timestamp::now();
@@ -167,11 +172,15 @@ impl Failover {
             .pods
             .on_node(name)
             .into_iter()
-            .filter(|pod| !self.kept.contains(&pod.metadata.uid));
+            .filter(|pod| !self.blocked_pods.contains(&pod.metadata.uid));
         let mut pods: Vec<_> =
             pods.filter_map(|pod| Some((workloads::delay(&context, &pod)?, pod))).collect();
         if !is_tainted(node) && (context.options.failover_after.0.is_some() || !pods.is_empty()) {
-            self.set_taint(node, Some(Taint { time_added: Some(second(now)), ..taint() })).await?;
+            self.set_taint(
+                node,
+                Some(Taint { time_added: Some(truncate_to_seconds(now)), ..taint() }),
+            )
+            .await?;
         }
         if node.condition(CONDITION).is_none() {
             let reason = "NodeUnreachable";
@@ -181,7 +190,7 @@ impl Failover {
                 "status": "True",
                 "reason": reason,
                 "message": message,
-                "lastTransitionTime": second(now),
+                "lastTransitionTime": truncate_to_seconds(now),
             });
             self.patch_condition(node, condition).await?;
             warn(
@@ -193,18 +202,18 @@ impl Failover {
         }
         // Delete pods only once the cached Node has the taint. A taint added above is not cached
         // yet, so the scheduler has one round to observe it.
-        pods.retain(|(delay, _)| *delay <= silence && is_tainted(node));
+        pods.retain(|(delay, _)| *delay <= outage && is_tainted(node));
         if pods.is_empty() {
             return Ok(());
         }
         let rates = &context.options.eviction_rates;
-        if self.admitted.contains(name) || self.limiter.permit(rates, node, now) {
-            self.admitted.insert(name.clone());
+        if self.permitted_nodes.contains(name) || self.limiter.try_acquire(rates, node, now) {
+            self.permitted_nodes.insert(name.clone());
             let deletions: Vec<_> = pods.iter().map(|(_, pod)| delete(&context, pod)).collect();
             for ((_, pod), result) in pods.iter().zip(futures::future::join_all(deletions).await) {
                 match result {
                     Ok(is_deleted) => {
-                        self.kept.extend((!is_deleted).then(|| pod.metadata.uid.clone()))
+                        self.blocked_pods.extend((!is_deleted).then(|| pod.metadata.uid.clone()))
                     }
                     Err(error) if error.is_conflict() || error.is_not_found() => {}
                     Err(error) => warn(
@@ -254,7 +263,7 @@ async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
     let meta = &pod.metadata;
     let node = &pod.spec.node_name;
     let live: policy::PodVolumes = context.client().get(PODS, &meta.namespace, &meta.name).await?;
-    if let Some(volume) = policy::written_volume(&live.spec) {
+    if let Some(volume) = policy::writable_shared_volume(&live.spec) {
         let message = format!(
             "The pod may still write to volume {volume}. If {node} is off, run: kontiki node \
              out-of-service {node}"
@@ -272,18 +281,18 @@ async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
     Ok(true)
 }
 
-async fn probe(node: Arc<Node>) -> (String, Probe) {
+async fn probe(node: Arc<Node>) -> (String, ProbeResult) {
     let connect =
         async { TcpStream::connect(node.kubelet_address().ok_or(ErrorKind::InvalidInput)?).await };
-    let result = match tokio::time::timeout(ROUND, connect)
+    let result = match tokio::time::timeout(PROBE_INTERVAL, connect)
         .await
         .map(|connected| connected.map_err(|error| error.kind()))
     {
-        Ok(Ok(_)) => Probe::Connected,
+        Ok(Ok(_)) => ProbeResult::Connected,
         Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) => {
-            Probe::Silent
+            ProbeResult::Unresponsive
         }
-        Ok(Err(_)) => Probe::Failed,
+        Ok(Err(_)) => ProbeResult::Failed,
     };
     (node.metadata.name.clone(), result)
 }

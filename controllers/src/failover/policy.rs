@@ -57,13 +57,13 @@ impl fmt::Display for Delay {
 }
 
 /// Parses an object's failover annotation, if present. An invalid value counts as `never`.
-pub fn annotated(meta: &Meta) -> Option<Delay> {
+pub fn annotated_delay(meta: &Meta) -> Option<Delay> {
     meta.annotations.get(ANNOTATION).map(|text| text.parse().unwrap_or_default())
 }
 
 /// Failover settings inherited from a pod's controller and that controller's owner.
 #[derive(Default)]
-pub struct Owners {
+pub struct OwnerSettings {
     /// The annotation of the pod's controller, or else of that controller's owner.
     pub annotation: Option<Delay>,
     /// Whether the workload allows a replacement to start while the old pod still runs. The
@@ -71,14 +71,14 @@ pub struct Owners {
     pub allow_overlap: bool,
 }
 
-/// The pod's failover delay, or `None` if it does not fail over. [`written_volume`] checks its
-/// volumes separately.
-pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
+/// The pod's failover delay, or `None` if it does not fail over. [`writable_shared_volume`] checks
+/// its volumes separately.
+pub fn delay(pod: &Pod, owners: &OwnerSettings, default: Delay) -> Option<Duration> {
     let tolerations = &pod.spec.tolerations;
     // Skip a pod that has not started and either bypassed the scheduler or tolerates the failover
     // taint: its replacement could be placed on the lost node again, in a loop.
     let avoids_node = pod.condition(condition_type::POD_SCHEDULED).is_some()
-        && !tolerations.iter().any(|one| one.tolerates(&super::taint()));
+        && !tolerations.iter().any(|toleration| toleration.tolerates(&super::taint()));
     let is_excluded = pod
         .metadata
         .controller()
@@ -86,11 +86,14 @@ pub fn delay(pod: &Pod, owners: &Owners, default: Delay) -> Option<Duration> {
     if !pod.is_active() || is_excluded || (pod.status.start_time.is_none() && !avoids_node) {
         return None;
     }
-    let tolerated =
-        taint_eviction::left(&[Taint::new(UNREACHABLE, NO_EXECUTE)], tolerations, Duration::ZERO);
+    let tolerated = taint_eviction::time_until_eviction(
+        &[Taint::new(UNREACHABLE, NO_EXECUTE)],
+        tolerations,
+        Duration::ZERO,
+    );
     let has_default =
         owners.allow_overlap && tolerated.is_some_and(|tolerated| tolerated <= DEFAULT_TOLERATION);
-    annotated(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
+    annotated_delay(&pod.metadata).or(owners.annotation).or(has_default.then_some(default))?.0
 }
 
 /// A pod's volumes and their mounts, which the cached pod lacks.
@@ -131,7 +134,7 @@ struct Mount {
 
 /// Returns the name of a shared volume that the pod can write to, where a replacement pod would be
 /// a concurrent writer. Unknown volume sources count as shared.
-pub fn written_volume(spec: &PodVolumesSpec) -> Option<&str> {
+pub fn writable_shared_volume(spec: &PodVolumesSpec) -> Option<&str> {
     let is_mounted_writable = |name: &str| {
         let containers =
             spec.containers.iter().chain(&spec.init_containers).chain(&spec.ephemeral_containers);
@@ -174,22 +177,22 @@ mod tests {
     #[test]
     fn annotation_overrides_default_delay_and_long_toleration_disables_default() {
         let started = json!({ "startTime": "2027-01-01T00:00:00Z" });
-        let all = json!([{ "operator": "Exists" }]);
+        let tolerate_all = json!([{ "operator": "Exists" }]);
         let bound = json!({ "conditions": [{ "type": "PodScheduled" }] });
         let none = json!([]);
         for (annotations, tolerations, status, seconds) in [
             (json!({}), &none, &started, Some(5)),
             (json!({}), &none, &bound, Some(5)),
             (json!({}), &none, &json!({}), None),
-            (json!({}), &all, &started, None),
+            (json!({}), &tolerate_all, &started, None),
             (
                 json!({}),
                 &json!([{ "operator": "Exists", "tolerationSeconds": 301 }]),
                 &started,
                 None,
             ),
-            (json!({ ANNOTATION: "9s" }), &all, &started, Some(9)),
-            (json!({ ANNOTATION: "9s" }), &all, &bound, None),
+            (json!({ ANNOTATION: "9s" }), &tolerate_all, &started, Some(9)),
+            (json!({ ANNOTATION: "9s" }), &tolerate_all, &bound, None),
             (json!({ ANNOTATION: "soon" }), &none, &started, None),
         ] {
             let pod = json!({
@@ -197,7 +200,7 @@ mod tests {
                 "spec": { "tolerations": tolerations },
                 "status": status,
             });
-            let owners = Owners { annotation: None, allow_overlap: true };
+            let owners = OwnerSettings { annotation: None, allow_overlap: true };
             let delay = delay(
                 &serde_json::from_value(pod.clone()).unwrap(),
                 &owners,
@@ -224,7 +227,7 @@ mod tests {
                 }],
             });
             let decoded = PodVolumesSpec::deserialize(&spec).unwrap();
-            assert_eq!(written_volume(&decoded), blocks.then_some("data"), "{spec}");
+            assert_eq!(writable_shared_volume(&decoded), blocks.then_some("data"), "{spec}");
         }
     }
 }

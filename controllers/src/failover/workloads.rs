@@ -11,7 +11,7 @@ use kontiki_client::reflector::Change;
 
 use super::{
     Context,
-    policy::{self, ANNOTATION, Delay, EXCLUDED_KINDS, Owners, annotated},
+    policy::{self, ANNOTATION, Delay, EXCLUDED_KINDS, OwnerSettings, annotated_delay},
 };
 use crate::{
     model::{Meta, Object, Pod, StrategyType, TemplateSpec, Workload},
@@ -20,45 +20,52 @@ use crate::{
 
 /// The pod's failover delay; `None` if it does not fail over.
 pub fn delay(context: &Context, pod: &Pod) -> Option<Duration> {
-    policy::delay(pod, &owners(context, &pod.metadata)?, context.options.failover_after)
+    policy::delay(pod, &owner_settings(context, &pod.metadata)?, context.options.failover_after)
 }
 
 /// `None` if a controller is not in the cache, or would create the replacement on the same node.
-fn owners(context: &Context, pod: &Meta) -> Option<Owners> {
+fn owner_settings(context: &Context, pod: &Meta) -> Option<OwnerSettings> {
     let Some(owner) = pod.controller() else {
-        return Some(Owners::default());
+        return Some(OwnerSettings::default());
     };
     let namespace = &pod.namespace;
     match owner.kind.as_str() {
-        "ReplicaSet" => of_replicas(context, &*context.replica_sets.get(namespace, &owner.name)?),
-        "ReplicationController" => {
-            of_replicas(context, &context.replication_controllers.get(namespace, &owner.name)?.0)
+        "ReplicaSet" => {
+            replica_set_settings(context, &*context.replica_sets.get(namespace, &owner.name)?)
         }
+        "ReplicationController" => replica_set_settings(
+            context,
+            &context.replication_controllers.get(namespace, &owner.name)?.0,
+        ),
         "Job" => {
             let job = context.jobs.get(namespace, &owner.name)?;
             let owner = job.metadata.controller().filter(|owner| owner.kind == CRON_JOBS.kind);
-            let inherited = || annotated(&context.cron_jobs.get(namespace, &owner?.name)?.metadata);
-            Some(Owners {
-                annotation: annotated(&job.metadata).or_else(inherited),
+            let inherited =
+                || annotated_delay(&context.cron_jobs.get(namespace, &owner?.name)?.metadata);
+            Some(OwnerSettings {
+                annotation: annotated_delay(&job.metadata).or_else(inherited),
                 allow_overlap: false,
             })
         }
-        _ => Some(Owners::default()),
+        _ => Some(OwnerSettings::default()),
     }
 }
 
-fn of_replicas(context: &Context, set: &Workload) -> Option<Owners> {
+fn replica_set_settings(context: &Context, set: &Workload) -> Option<OwnerSettings> {
     if TemplateSpec::from_template(&set.spec.template).node_name.is_some() {
         return None;
     }
-    let annotation = annotated(&set.metadata);
+    let annotation = annotated_delay(&set.metadata);
     let Some(owner) = set.metadata.controller().filter(|owner| owner.kind == DEPLOYMENTS.kind)
     else {
-        return Some(Owners { annotation, allow_overlap: set.metadata.controller().is_none() });
+        return Some(OwnerSettings {
+            annotation,
+            allow_overlap: set.metadata.controller().is_none(),
+        });
     };
     let deployment = context.deployments.get(&set.metadata.namespace, &owner.name)?;
-    Some(Owners {
-        annotation: annotation.or(annotated(&deployment.metadata)),
+    Some(OwnerSettings {
+        annotation: annotation.or(annotated_delay(&deployment.metadata)),
         allow_overlap: deployment.spec.strategy.r#type != StrategyType::Recreate,
     })
 }

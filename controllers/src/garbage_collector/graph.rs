@@ -15,9 +15,9 @@ use kontiki_api::resources::ResourceKey;
 use crate::model::{Meta, OwnerReference};
 
 /// Finalizer that holds an object until its blocking dependents are deleted.
-pub const FOREGROUND: &str = "foregroundDeletion";
+pub const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
 /// Finalizer that holds an object until its dependents are orphaned.
-pub const ORPHAN: &str = "orphan";
+pub const ORPHAN_FINALIZER: &str = "orphan";
 
 /// An object in the graph.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,58 +29,58 @@ pub struct Node {
 
 impl Node {
     /// Whether the object is in foreground deletion, waiting for its dependents to be deleted.
-    pub fn waits(&self) -> bool {
-        self.meta.is_deleted() && self.meta.has_finalizer(FOREGROUND)
+    pub fn is_deleting_dependents(&self) -> bool {
+        self.meta.is_terminating() && self.meta.has_finalizer(FOREGROUND_FINALIZER)
     }
 
     /// Whether a dependent's owner reference refers to this object.
     fn matches_reference(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
-        let near = !self.key.namespaced || self.meta.namespace == dependent.namespace;
-        near && is_of(&self.key, reference) && self.meta.name == reference.name
+        let is_in_scope = !self.key.namespaced || self.meta.namespace == dependent.namespace;
+        is_in_scope && matches_group_kind(&self.key, reference) && self.meta.name == reference.name
     }
 }
 
 /// Whether an owner reference has the group and kind of `key`.
-fn is_of(key: &ResourceKey, reference: &OwnerReference) -> bool {
+fn matches_group_kind(key: &ResourceKey, reference: &OwnerReference) -> bool {
     let group = reference.api_version.split_once('/').map_or("", |(group, _)| group);
     key.kind == reference.kind && key.group == group
 }
 
 /// An object without owners or finalizers. It never needs collecting, but may be the owner of other
 /// objects.
-struct Plain {
+struct UnownedObject {
     key: Arc<ResourceKey>,
     /// Hash of its namespace and name.
-    place: u64,
+    name_hash: u64,
 }
 
 /// Parses a UID in the API server's format: a lowercase, hyphenated UUID.
-fn number(uid: &str) -> Option<u128> {
-    let number = uuid::Uuid::try_parse(uid).ok()?;
+fn parse_uid(uid: &str) -> Option<u128> {
+    let uuid_bits = uuid::Uuid::try_parse(uid).ok()?;
     let mut text = uuid::Uuid::encode_buffer();
-    (number.hyphenated().encode_lower(&mut text) == uid).then(|| number.as_u128())
+    (uuid_bits.hyphenated().encode_lower(&mut text) == uid).then(|| uuid_bits.as_u128())
 }
 
 /// The state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum OwnerState {
     /// Exists and is not being deleted in the foreground.
-    Solid,
+    Present,
     /// Exists and is waiting for its dependents to be deleted.
     Waiting,
     /// Deleted.
-    Gone,
+    Absent,
     /// Not in the graph, so the API server has to be queried.
     Unknown,
 }
 
 /// The action to take on an object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Action {
     Keep,
     /// Remove the references to these deleted or waiting owners. Another owner keeps the object
     /// alive.
-    Forget(Vec<String>),
+    RemoveOwnerReferences(Vec<String>),
     /// Delete the object.
     Delete {
         /// Whether its own dependents are deleted first.
@@ -89,7 +89,7 @@ pub enum Verdict {
         unblock: bool,
     },
     /// Remove the foreground finalizer: no blocking dependents remain.
-    Finish,
+    RemoveForegroundFinalizer,
     /// Enqueue these dependents, because the object is waiting for their deletion.
     EnqueueDependents(Vec<String>),
     /// Remove the owner reference from these dependents, then remove the orphan finalizer.
@@ -99,7 +99,7 @@ pub enum Verdict {
 #[derive(Default)]
 pub struct Graph {
     nodes: HashMap<String, Node>,
-    plain: HashMap<u128, Plain>,
+    unowned: HashMap<u128, UnownedObject>,
     hasher: RandomState,
     dependents: HashMap<String, BTreeSet<String>>,
     /// Kinds of owners whose deletion was observed, by UID. An entry is kept while a dependent
@@ -110,46 +110,46 @@ pub struct Graph {
 impl Graph {
     /// Inserts or updates an object. Returns the UIDs to enqueue.
     pub fn put(&mut self, key: &Arc<ResourceKey>, meta: &Meta) -> Vec<String> {
-        let mut touched = Vec::new();
+        let mut affected = Vec::new();
         self.tombstones.remove(&meta.uid);
         // Most updates are of the status, and cannot change a verdict.
-        if let Some(known) = self.nodes.get_mut(&meta.uid)
-            && known.key == *key
-            && !meta.is_deleted()
-            && (&known.meta.owner_references, &known.meta.finalizers)
+        if let Some(existing) = self.nodes.get_mut(&meta.uid)
+            && existing.key == *key
+            && !meta.is_terminating()
+            && (&existing.meta.owner_references, &existing.meta.finalizers)
                 == (&meta.owner_references, &meta.finalizers)
-            && !known.meta.is_deleted()
+            && !existing.meta.is_terminating()
         {
-            Arc::make_mut(&mut known.meta).resource_version.clone_from(&meta.resource_version);
-            return touched;
+            Arc::make_mut(&mut existing.meta).resource_version.clone_from(&meta.resource_version);
+            return affected;
         }
         if let Some(old) = self.nodes.remove(&meta.uid) {
             // Enqueue the previous owners: if the object stopped referencing or blocking them,
             // their deletion may be able to finish.
-            touched.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
-            let is_left =
+            affected.extend(old.meta.owner_references.iter().map(|owner| owner.uid.clone()));
+            let is_dropped =
                 |uid: &&String| meta.owner_references.iter().all(|owner| owner.uid != **uid);
-            self.unlink(&meta.uid, touched.iter().filter(is_left));
+            self.unlink(&meta.uid, affected.iter().filter(is_dropped));
         }
-        let number = number(&meta.uid);
-        if let Some(number) = number
+        let uuid_bits = parse_uid(&meta.uid);
+        if let Some(uuid_bits) = uuid_bits
             && meta.owner_references.is_empty()
             && meta.finalizers.is_empty()
         {
-            let place = self.name_hash(&meta.namespace, &meta.name);
-            self.plain.insert(number, Plain { key: Arc::clone(key), place });
-            return touched;
+            let name_hash = self.name_hash(&meta.namespace, &meta.name);
+            self.unowned.insert(uuid_bits, UnownedObject { key: Arc::clone(key), name_hash });
+            return affected;
         }
-        number.map(|number| self.plain.remove(&number));
+        uuid_bits.map(|uuid_bits| self.unowned.remove(&uuid_bits));
         for owner in &meta.owner_references {
             self.dependents.entry(owner.uid.clone()).or_default().insert(meta.uid.clone());
         }
         self.nodes.insert(
             meta.uid.clone(),
-            Node { key: Arc::clone(key), meta: Arc::new(meta.identity()) },
+            Node { key: Arc::clone(key), meta: Arc::new(meta.without_labels_and_annotations()) },
         );
-        touched.insert(0, meta.uid.clone());
-        touched
+        affected.insert(0, meta.uid.clone());
+        affected
     }
 
     fn name_hash(&self, namespace: &str, name: &str) -> u64 {
@@ -170,52 +170,52 @@ impl Graph {
 
     /// Removes an object. Returns the UIDs to enqueue.
     pub fn remove(&mut self, uid: &str) -> Vec<String> {
-        let mut touched = Vec::new();
+        let mut affected = Vec::new();
         if let Some(node) = self.nodes.remove(uid) {
-            touched.extend(node.meta.owner_references.iter().map(|owner| owner.uid.clone()));
-            self.unlink(uid, touched.iter());
-        } else if number(uid).and_then(|number| self.plain.remove(&number)).is_none() {
-            return touched;
+            affected.extend(node.meta.owner_references.iter().map(|owner| owner.uid.clone()));
+            self.unlink(uid, affected.iter());
+        } else if parse_uid(uid).and_then(|uuid_bits| self.unowned.remove(&uuid_bits)).is_none() {
+            return affected;
         }
-        touched.extend(self.dependents.get(uid).into_iter().flatten().cloned());
-        touched
+        affected.extend(self.dependents.get(uid).into_iter().flatten().cloned());
+        affected
     }
 
     /// Removes an object and leaves a tombstone: if its kind is removed too, the API server cannot
     /// confirm the deletion.
     pub fn mark_deleted(&mut self, key: &Arc<ResourceKey>, uid: &str) -> Vec<String> {
-        let touched = self.remove(uid);
+        let affected = self.remove(uid);
         if self.dependents.contains_key(uid) {
             self.tombstones.insert(uid.to_owned(), Arc::clone(key));
         }
-        touched
+        affected
     }
 
     /// Removes all objects of a kind except `uids`. Returns the UIDs to enqueue.
-    pub fn keep_only(&mut self, key: &ResourceKey, uids: &HashSet<String>) -> Vec<String> {
+    pub fn retain_kind(&mut self, key: &ResourceKey, uids: &HashSet<String>) -> Vec<String> {
         let nodes =
             self.nodes.iter().filter(|(_, node)| *node.key == *key).map(|(uid, _)| uid.clone());
-        let plain = self.plain.iter().filter(|(_, plain)| *plain.key == *key);
-        let plain = plain.map(|(number, _)| uuid::Uuid::from_u128(*number).to_string());
-        let gone: Vec<_> = nodes.chain(plain).filter(|uid| !uids.contains(uid)).collect();
-        gone.iter().flat_map(|uid| self.remove(uid)).collect()
+        let unowned = self.unowned.iter().filter(|(_, unowned)| *unowned.key == *key);
+        let unowned = unowned.map(|(uuid_bits, _)| uuid::Uuid::from_u128(*uuid_bits).to_string());
+        let removed: Vec<_> = nodes.chain(unowned).filter(|uid| !uids.contains(uid)).collect();
+        removed.iter().flat_map(|uid| self.remove(uid)).collect()
     }
 
     pub fn get(&self, uid: &str) -> Option<&Node> {
         self.nodes.get(uid)
     }
 
-    /// UIDs of the objects that have an owner that is not [`Owner::Solid`], or are terminating with
-    /// finalizers.
+    /// UIDs of the objects that have an owner that is not [`OwnerState::Present`], or are
+    /// terminating with finalizers.
     pub fn candidates(&self) -> Vec<String> {
-        let concerned = |node: &&Node| {
+        let is_candidate = |node: &&Node| {
             node.meta
                 .owner_references
                 .iter()
-                .any(|owner| self.owner(owner, &node.meta) != Owner::Solid)
-                || (node.meta.is_deleted() && !node.meta.finalizers.is_empty())
+                .any(|owner| self.owner(owner, &node.meta) != OwnerState::Present)
+                || (node.meta.is_terminating() && !node.meta.finalizers.is_empty())
         };
-        self.nodes.values().filter(concerned).map(|node| node.meta.uid.clone()).collect()
+        self.nodes.values().filter(is_candidate).map(|node| node.meta.uid.clone()).collect()
     }
 
     fn dependents(&self, uid: &str) -> impl Iterator<Item = &Node> {
@@ -223,18 +223,18 @@ impl Graph {
     }
 
     /// The state of the owner that `reference` refers to.
-    pub fn owner(&self, reference: &OwnerReference, dependent: &Meta) -> Owner {
+    pub fn owner(&self, reference: &OwnerReference, dependent: &Meta) -> OwnerState {
         match self.nodes.get(&reference.uid) {
             Some(owner) if owner.matches_reference(reference, dependent) => {
-                if owner.waits() {
-                    Owner::Waiting
+                if owner.is_deleting_dependents() {
+                    OwnerState::Waiting
                 } else {
-                    Owner::Solid
+                    OwnerState::Present
                 }
             }
-            None if self.is_plain(reference, dependent) => Owner::Solid,
-            None if self.is_known_deleted(reference, dependent) => Owner::Gone,
-            _ => Owner::Unknown,
+            None if self.is_unowned(reference, dependent) => OwnerState::Present,
+            None if self.is_known_deleted(reference, dependent) => OwnerState::Absent,
+            _ => OwnerState::Unknown,
         }
     }
 
@@ -242,31 +242,34 @@ impl Graph {
     /// one.
     fn is_known_deleted(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
         let Some(key) = self.tombstones.get(&reference.uid) else { return false };
-        is_of(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
+        matches_group_kind(key, reference) && !(key.namespaced && dependent.namespace.is_empty())
     }
 
     /// Whether the reference matches an object without owners or finalizers.
-    fn is_plain(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
-        let Some(plain) = number(&reference.uid).and_then(|number| self.plain.get(&number)) else {
+    fn is_unowned(&self, reference: &OwnerReference, dependent: &Meta) -> bool {
+        let Some(unowned) =
+            parse_uid(&reference.uid).and_then(|uuid_bits| self.unowned.get(&uuid_bits))
+        else {
             return false;
         };
-        let namespace = if plain.key.namespaced { dependent.namespace.as_str() } else { "" };
-        is_of(&plain.key, reference) && plain.place == self.name_hash(namespace, &reference.name)
+        let namespace = if unowned.key.namespaced { dependent.namespace.as_str() } else { "" };
+        matches_group_kind(&unowned.key, reference)
+            && unowned.name_hash == self.name_hash(namespace, &reference.name)
     }
 
     /// Chooses the action for an object. `owners` holds the state of each of its owner references,
     /// in order.
-    pub fn decide(&self, uid: &str, owners: &[Owner]) -> Verdict {
-        let Some(node) = self.nodes.get(uid) else { return Verdict::Keep };
+    pub fn decide(&self, uid: &str, owners: &[OwnerState]) -> Action {
+        let Some(node) = self.nodes.get(uid) else { return Action::Keep };
         let uids = |nodes: &mut dyn Iterator<Item = &Node>| {
             nodes.map(|node| node.meta.uid.clone()).collect::<Vec<_>>()
         };
-        if node.meta.is_deleted() {
-            if node.meta.has_finalizer(ORPHAN) {
-                return Verdict::Orphan(uids(&mut self.dependents(uid)));
+        if node.meta.is_terminating() {
+            if node.meta.has_finalizer(ORPHAN_FINALIZER) {
+                return Action::Orphan(uids(&mut self.dependents(uid)));
             }
-            if !node.waits() {
-                return Verdict::Keep;
+            if !node.is_deleting_dependents() {
+                return Action::Keep;
             }
             let blocks = |dependent: &Node| {
                 dependent
@@ -276,33 +279,41 @@ impl Graph {
                     .any(|owner| owner.uid == uid && owner.block_owner_deletion == Some(true))
             };
             if !self.dependents(uid).any(blocks) {
-                return Verdict::Finish;
+                return Action::RemoveForegroundFinalizer;
             }
-            return Verdict::EnqueueDependents(uids(
-                &mut self.dependents(uid).filter(|dependent| !dependent.waits()),
+            return Action::EnqueueDependents(uids(
+                &mut self.dependents(uid).filter(|dependent| !dependent.is_deleting_dependents()),
             ));
         }
-        let of = |state: Owner| {
+        let owners_in = |state: OwnerState| {
             node.meta.owner_references.iter().zip(owners).filter(move |(_, owner)| **owner == state)
         };
-        if node.meta.owner_references.is_empty() || of(Owner::Unknown).next().is_some() {
-            return Verdict::Keep;
+        if node.meta.owner_references.is_empty() || owners_in(OwnerState::Unknown).next().is_some()
+        {
+            return Action::Keep;
         }
-        if of(Owner::Solid).next().is_some() {
-            let others = of(Owner::Gone)
-                .chain(of(Owner::Waiting))
+        if owners_in(OwnerState::Present).next().is_some() {
+            let others = owners_in(OwnerState::Absent)
+                .chain(owners_in(OwnerState::Waiting))
                 .map(|(reference, _)| reference.uid.clone());
             let others: Vec<_> = others.collect();
-            return if others.is_empty() { Verdict::Keep } else { Verdict::Forget(others) };
+            return if others.is_empty() {
+                Action::Keep
+            } else {
+                Action::RemoveOwnerReferences(others)
+            };
         }
-        let waiting = of(Owner::Waiting).next().is_some();
+        let waiting = owners_in(OwnerState::Waiting).next().is_some();
         let mut dependents = self.dependents(uid).peekable();
         if waiting && dependents.peek().is_some() {
             // A dependent that is itself in foreground deletion may be waiting for this object in a
             // cycle.
-            return Verdict::Delete { foreground: true, unblock: dependents.any(Node::waits) };
+            return Action::Delete {
+                foreground: true,
+                unblock: dependents.any(Node::is_deleting_dependents),
+            };
         }
-        Verdict::Delete { foreground: false, unblock: false }
+        Action::Delete { foreground: false, unblock: false }
     }
 }
 
@@ -320,7 +331,7 @@ mod tests {
         let mut graph = Graph::default();
         for text in texts.split(' ') {
             let mut parts = text.split('>');
-            let (name, marks) = parts.next().unwrap().split_once(':').unwrap();
+            let (name, flags) = parts.next().unwrap().split_once(':').unwrap();
             let owners: Vec<_> = parts
                 .map(|owner| {
                     let name = owner.trim_end_matches('^');
@@ -333,12 +344,12 @@ mod tests {
                     })
                 })
                 .collect();
-            let finalizers: Vec<_> = [('f', FOREGROUND), ('o', ORPHAN)]
+            let finalizers: Vec<_> = [('f', FOREGROUND_FINALIZER), ('o', ORPHAN_FINALIZER)]
                 .iter()
-                .filter(|(mark, _)| marks.contains(*mark))
+                .filter(|(flag, _)| flags.contains(*flag))
                 .map(|(_, name)| *name)
                 .collect();
-            let deleted = marks.contains('-').then_some("2026-01-01T00:00:00Z");
+            let deleted = flags.contains('-').then_some("2026-01-01T00:00:00Z");
             let meta = json!({
                 "name": name,
                 "uid": name,
@@ -353,41 +364,41 @@ mod tests {
     }
 
     /// Treats unknown owners as deleted.
-    fn decide(graph: &Graph, uid: &str) -> Verdict {
+    fn decide(graph: &Graph, uid: &str) -> Action {
         let node = graph.get(uid).unwrap();
-        let gone = |owner| if owner == Owner::Unknown { Owner::Gone } else { owner };
+        let removed = |owner| if owner == OwnerState::Unknown { OwnerState::Absent } else { owner };
         let owners: Vec<_> = node
             .meta
             .owner_references
             .iter()
-            .map(|owner| gone(graph.owner(owner, &node.meta)))
+            .map(|owner| removed(graph.owner(owner, &node.meta)))
             .collect();
         graph.decide(uid, &owners)
     }
 
     #[test]
     fn verdict_depends_on_owners_and_finalizers() {
-        let one = |name: &str| vec![name.to_owned()];
-        let delete = |foreground, unblock| Verdict::Delete { foreground, unblock };
+        let single = |name: &str| vec![name.to_owned()];
+        let delete = |foreground, unblock| Action::Delete { foreground, unblock };
         let cases = [
-            ("x:", Verdict::Keep),
-            ("a: x:>a", Verdict::Keep),
+            ("x:", Action::Keep),
+            ("a: x:>a", Action::Keep),
             ("x:>a", delete(false, false)),
-            ("a: x:>a>b", Verdict::Forget(one("b"))),
-            ("a: b:-f x:>a>b", Verdict::Forget(one("b"))),
+            ("a: x:>a>b", Action::RemoveOwnerReferences(single("b"))),
+            ("a: b:-f x:>a>b", Action::RemoveOwnerReferences(single("b"))),
             ("a:-f x:>a", delete(false, false)),
             ("a:-f x:>a^ y:>x", delete(true, false)),
             ("a:-f>x^ x:>a^", delete(true, true)),
-            ("a:- x:>a", Verdict::Keep),
-            ("x:-", Verdict::Keep),
-            ("x:-f", Verdict::Finish),
-            ("x:-f y:>x", Verdict::Finish),
-            ("x:-f y:>x^", Verdict::EnqueueDependents(one("y"))),
-            ("x:-f y:-f>x^", Verdict::EnqueueDependents(vec![])),
-            ("x:-o y:>x", Verdict::Orphan(one("y"))),
+            ("a:- x:>a", Action::Keep),
+            ("x:-", Action::Keep),
+            ("x:-f", Action::RemoveForegroundFinalizer),
+            ("x:-f y:>x", Action::RemoveForegroundFinalizer),
+            ("x:-f y:>x^", Action::EnqueueDependents(single("y"))),
+            ("x:-f y:-f>x^", Action::EnqueueDependents(vec![])),
+            ("x:-o y:>x", Action::Orphan(single("y"))),
         ];
-        for (texts, wanted) in cases {
-            assert_eq!(decide(&graph(texts), "x"), wanted, "{texts}");
+        for (texts, expected) in cases {
+            assert_eq!(decide(&graph(texts), "x"), expected, "{texts}");
         }
     }
 
@@ -395,12 +406,12 @@ mod tests {
     fn change_enqueues_affected_owners_and_dependents() {
         let mut graph = graph("a:-f x:>a^ y:>x");
         assert_eq!(graph.remove("x"), ["a", "y"]);
-        assert_eq!(decide(&graph, "a"), Verdict::Finish);
+        assert_eq!(decide(&graph, "a"), Action::RemoveForegroundFinalizer);
         let meta: Meta =
             serde_json::from_value(json!({"name": "y", "uid": "y", "namespace": "n"})).unwrap();
         assert_eq!(graph.put(&Arc::new(CONFIG_MAPS), &meta), ["y", "x"]);
-        assert_eq!(decide(&graph, "y"), Verdict::Keep);
-        graph.keep_only(&CONFIG_MAPS, &HashSet::new());
+        assert_eq!(decide(&graph, "y"), Action::Keep);
+        graph.retain_kind(&CONFIG_MAPS, &HashSet::new());
         assert!(graph.candidates().is_empty() && graph.get("y").is_none());
     }
 
@@ -408,16 +419,16 @@ mod tests {
     fn owner_in_another_namespace_does_not_match() {
         let mut graph = graph("a: x:>a");
         let reference = graph.get("x").unwrap().meta.owner_references[0].clone();
-        let far = Meta { namespace: "m".into(), ..Meta::default() };
-        assert_eq!(graph.owner(&reference, &far), Owner::Unknown);
+        let other_namespace = Meta { namespace: "m".into(), ..Meta::default() };
+        assert_eq!(graph.owner(&reference, &other_namespace), OwnerState::Unknown);
         graph.put(
             &Arc::new(NODES),
             &serde_json::from_value(json!({"name": "a", "uid": "node"})).unwrap(),
         );
         let node = OwnerReference { kind: "Node".into(), uid: "node".into(), ..reference };
         assert_eq!(
-            graph.owner(&node, &far),
-            Owner::Solid,
+            graph.owner(&node, &other_namespace),
+            OwnerState::Present,
             "a cluster-scoped object can own objects in any namespace"
         );
     }
@@ -440,17 +451,17 @@ mod tests {
         let state = |graph: &Graph, dependent: &Meta| {
             graph.owner(&dependent.owner_references[0], dependent)
         };
-        assert_eq!(state(&graph, &dependent), Owner::Solid);
+        assert_eq!(state(&graph, &dependent), OwnerState::Present);
         let mut other = dependent.clone();
         other.owner_references[0].name = "b".into();
         assert_eq!(
             state(&graph, &other),
-            Owner::Unknown,
+            OwnerState::Unknown,
             "a reference with a different name does not match"
         );
         assert_eq!(
             state(&graph, &Meta { namespace: "m".into(), ..dependent.clone() }),
-            Owner::Unknown
+            OwnerState::Unknown
         );
 
         // The owner enters foreground deletion, and is later removed.
@@ -458,19 +469,19 @@ mod tests {
             "name": "a",
             "namespace": "n",
             "uid": uid,
-            "finalizers": [FOREGROUND],
+            "finalizers": [FOREGROUND_FINALIZER],
             "deletionTimestamp": "2026-01-01T00:00:00Z",
         });
         assert_eq!(graph.put(&key, &meta(waiting)), [uid]);
-        assert_eq!(state(&graph, &dependent), Owner::Waiting);
+        assert_eq!(state(&graph, &dependent), OwnerState::Waiting);
         graph.put(&key, &owner);
-        assert_eq!(state(&graph, &dependent), Owner::Solid);
+        assert_eq!(state(&graph, &dependent), OwnerState::Present);
         assert_eq!(
-            graph.keep_only(&key, &HashSet::from(["x".to_owned()])),
+            graph.retain_kind(&key, &HashSet::from(["x".to_owned()])),
             ["x"],
             "the removed owner's dependent is enqueued"
         );
-        assert_eq!(state(&graph, &dependent), Owner::Unknown);
+        assert_eq!(state(&graph, &dependent), OwnerState::Unknown);
     }
 
     #[test]
@@ -491,12 +502,12 @@ mod tests {
         }
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
         assert_eq!(graph.mark_deleted(&key, "a"), ["x"]);
-        graph.keep_only(&key, &HashSet::new());
+        graph.retain_kind(&key, &HashSet::new());
         // Updating the dependent does not drop the tombstone.
         graph.put(&Arc::new(CONFIG_MAPS), &dependent);
         let states: Vec<_> =
             dependent.owner_references.iter().map(|owner| graph.owner(owner, &dependent)).collect();
-        assert_eq!(states, [Owner::Gone, Owner::Unknown]);
+        assert_eq!(states, [OwnerState::Absent, OwnerState::Unknown]);
         graph.remove("x");
         assert!(graph.tombstones.is_empty(), "the tombstone is dropped with its last dependent");
     }

@@ -28,28 +28,28 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    graph::{FOREGROUND, Graph, Node, ORPHAN, Owner, Verdict},
+    graph::{Action, FOREGROUND_FINALIZER, Graph, Node, ORPHAN_FINALIZER, OwnerState},
     sink::GraphSink,
 };
 use crate::{
-    conditional_write::only_version,
+    conditional_write::delete_options_for_version,
     context::BaseContext,
-    discovery::{self, Served},
-    model::{Bare, OwnerReference},
+    discovery::{self, ApiResource},
+    model::{OwnerReference, PartialObjectMetadata},
     pod_control::reference,
-    run::{self, Queue, Reconciled, ignore_not_found},
+    run::{self, Queue, ReconcileResult, ignore_not_found},
     shared_informer::AnyInformer,
 };
 
 /// Interval of discovery for custom and aggregated resources.
-const DISCOVERY: Duration = Duration::from_secs(30);
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
 /// Debounce delay between a CRD or APIService change and discovery.
-const SETTLE: Duration = Duration::from_millis(500);
+const DISCOVERY_DEBOUNCE: Duration = Duration::from_millis(500);
 /// Timeout for discovery and for the initial lists. After it, collection starts with the kinds that
 /// have synced.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Resync period.
-const SWEEP: Duration = Duration::from_secs(60);
+const RESYNC_PERIOD: Duration = Duration::from_secs(60);
 
 /// The watch of a kind that no shared informer covers in full. It runs while the kind is served.
 struct Monitor {
@@ -70,11 +70,14 @@ struct Collector {
     discovered: Notify,
 }
 
-fn is_collected(served: &Served) -> bool {
-    let key = served.key;
+fn is_collected(resource: &ApiResource) -> bool {
+    let key = resource.key;
     // Events are neither owners nor dependents. Reviews are not stored at all.
     let is_event = matches!((key.group, key.plural), ("" | "events.k8s.io", "events"));
-    served.can("delete") && served.can("list") && served.can("watch") && !is_event
+    resource.supports("delete")
+        && resource.supports("list")
+        && resource.supports("watch")
+        && !is_event
 }
 
 /// Starts the garbage collector. It declares no informer dependencies, because it must keep working
@@ -89,12 +92,13 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
         api_changed: Notify::new(),
         discovered: Notify::new(),
     });
-    let own: Vec<_> = context.informers.all().into_iter().filter(|kind| kind.is_whole()).collect();
-    let known: Vec<_> = own.iter().map(|kind| kind.key()).collect();
-    own.into_iter().for_each(|kind| collector.listen(kind));
+    let informers: Vec<_> =
+        context.informers.all().into_iter().filter(|kind| kind.is_unfiltered()).collect();
+    let shared_kinds: Vec<_> = informers.iter().map(|kind| kind.key()).collect();
+    informers.into_iter().for_each(|kind| collector.listen(kind));
     Box::pin(async move {
         let built_in: Vec<_> = discovery::built_in().into_iter().filter(is_collected).collect();
-        collector.start_monitors(&built_in, &known, &cancel);
+        collector.start_monitors(&built_in, &shared_kinds, &cancel);
         let reconcile = {
             let collector = Arc::clone(&collector);
             move |key: ObjectKey| {
@@ -110,7 +114,7 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
         tokio::select! {
             () = work => {}
             () = collector.discover(&cancel) => {}
-            () = collector.sweep() => {}
+            () = collector.resync() => {}
             () = cancel.cancelled() => {}
         }
     })
@@ -120,28 +124,30 @@ impl Collector {
     fn listen(self: &Arc<Self>, kind: &dyn AnyInformer) {
         let collector = Arc::downgrade(self);
         let key = Arc::new(kind.key());
-        self.note_kind(*key);
+        self.register_kind(*key);
         kind.on_meta(Box::new(move |old, new| {
             let Some(collector) = collector.upgrade() else { return };
             // The object may have been recreated with the same name.
-            let gone = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
-            gone.into_iter().for_each(|gone| collector.context.deletions.notify(&key, gone));
+            let deleted = old.filter(|old| new.is_none_or(|new| new.uid != old.uid));
+            deleted
+                .into_iter()
+                .for_each(|deleted| collector.context.deletions.notify(&key, deleted));
             collector.apply_change(&key, |graph| {
-                let mut touched = gone.map(|old| graph.remove(&old.uid)).unwrap_or_default();
-                touched.extend(new.into_iter().flat_map(|new| graph.put(&key, new)));
-                touched
+                let mut affected = deleted.map(|old| graph.remove(&old.uid)).unwrap_or_default();
+                affected.extend(new.into_iter().flat_map(|new| graph.put(&key, new)));
+                affected
             });
         }));
     }
 
-    fn note_kind(&self, key: ResourceKey) {
+    fn register_kind(&self, key: ResourceKey) {
         self.kinds.lock().insert((key.group.to_owned(), key.kind.to_owned()), key);
     }
 
     /// Applies a change to the graph and enqueues the affected objects.
     fn apply_change(&self, key: &ResourceKey, change: impl FnOnce(&mut Graph) -> Vec<String>) {
-        let touched = change(&mut self.graph.lock());
-        touched.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
+        let affected = change(&mut self.graph.lock());
+        affected.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
         if [CUSTOM_RESOURCE_DEFINITIONS, API_SERVICES].contains(key) {
             self.api_changed.notify_one();
         }
@@ -150,17 +156,19 @@ impl Collector {
     /// Starts watches for kinds that are not watched yet. Returns whether it started any.
     fn start_monitors(
         self: &Arc<Self>,
-        served: &[Served],
-        known: &[ResourceKey],
+        resources: &[ApiResource],
+        shared_kinds: &[ResourceKey],
         cancel: &CancellationToken,
     ) -> bool {
-        let mut any = false;
-        for kind in served.iter().map(|served| served.key).filter(|key| !known.contains(key)) {
+        let mut has_started = false;
+        for kind in
+            resources.iter().map(|resource| resource.key).filter(|key| !shared_kinds.contains(key))
+        {
             // Watch each kind only once, even if it is served in several versions.
             if self.kinds.lock().contains_key(&(kind.group.to_owned(), kind.kind.to_owned())) {
                 continue;
             }
-            self.note_kind(kind);
+            self.register_kind(kind);
             let (sender, synced) = watch::channel(false);
             let sink = GraphSink::new(Arc::downgrade(self), kind, sender);
             let token = cancel.child_token();
@@ -172,9 +180,9 @@ impl Collector {
                 token.clone(),
             );
             self.monitors.lock().insert(kind, Monitor { synced, token });
-            any = true;
+            has_started = true;
         }
-        any
+        has_started
     }
 
     /// Waits, with a timeout, for all kinds to sync, including custom resources. Otherwise an
@@ -190,38 +198,45 @@ impl Collector {
         let lists: Vec<_> =
             self.monitors.lock().values().map(|monitor| monitor.synced.clone()).collect();
         // The wait for a monitor also ends if it is stopped.
-        let all = futures::future::join_all(
+        let all_synced = futures::future::join_all(
             lists.into_iter().map(async |mut synced| drop(synced.wait_for(|synced| *synced).await)),
         );
-        if tokio::time::timeout(SYNC_TIMEOUT, all).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, all_synced).await.is_err() {
             tracing::warn!("starting garbage collection although some resources have not synced");
         }
     }
 
     /// Polls discovery, starting and stopping watches as kinds are added and removed.
     async fn discover(self: &Arc<Self>, cancel: &CancellationToken) {
-        let mut before: Vec<ResourceKey> = Vec::new();
+        let mut previous: Vec<ResourceKey> = Vec::new();
         loop {
-            match discovery::added(self.context.client()).await {
-                Ok(added) => {
-                    let found: Vec<_> = added
-                        .served
+            match discovery::discover_dynamic(self.context.client()).await {
+                Ok(dynamic) => {
+                    let collected: Vec<_> = dynamic
+                        .resources
                         .iter()
-                        .filter(|served| is_collected(served))
+                        .filter(|resource| is_collected(resource))
                         .cloned()
                         .collect();
-                    let mut now: Vec<_> = found.iter().map(|served| served.key).collect();
-                    for key in
-                        before.into_iter().filter(|key| !now.contains(key)).collect::<Vec<_>>()
+                    let mut current: Vec<_> =
+                        collected.iter().map(|resource| resource.key).collect();
+                    for key in previous
+                        .into_iter()
+                        .filter(|key| !current.contains(key))
+                        .collect::<Vec<_>>()
                     {
                         // Keep watching a kind whose discovery failed: its objects still exist
                         // while the aggregated API server is unavailable.
-                        if added.may_have(&key) { now.push(key) } else { self.forget(key) }
+                        if dynamic.has_failed_for(&key) {
+                            current.push(key)
+                        } else {
+                            self.stop_monitor(key)
+                        }
                     }
-                    before = now;
-                    // This must follow `forget`, because a removed kind may be served in another
-                    // version.
-                    if self.start_monitors(&found, &[], cancel) {
+                    previous = current;
+                    // This must follow `stop_monitor`, because a removed kind may be served in
+                    // another version.
+                    if self.start_monitors(&collected, &[], cancel) {
                         // Dependents whose owners are of a new kind were skipped while that kind
                         // was unknown.
                         self.requeue_all();
@@ -230,88 +245,96 @@ impl Collector {
                 }
                 Err(error) => tracing::debug!(%error, "API discovery failed"),
             }
-            let _ = tokio::time::timeout(DISCOVERY, self.api_changed.notified()).await;
+            let _ = tokio::time::timeout(DISCOVERY_INTERVAL, self.api_changed.notified()).await;
             // A CRD changes several times before it is served.
-            tokio::time::sleep(SETTLE).await;
+            tokio::time::sleep(DISCOVERY_DEBOUNCE).await;
         }
     }
 
-    fn forget(&self, key: ResourceKey) {
+    fn stop_monitor(&self, key: ResourceKey) {
         if let Some(monitor) = self.monitors.lock().remove(&key) {
             monitor.token.cancel();
         }
         // The kind may already be watched in another version.
-        self.kinds.lock().retain(|_, known| *known != key);
-        self.graph.lock().keep_only(&key, &HashSet::new());
+        self.kinds.lock().retain(|_, registered| *registered != key);
+        self.graph.lock().retain_kind(&key, &HashSet::new());
     }
 
-    async fn sweep(&self) {
+    async fn resync(&self) {
         loop {
-            tokio::time::sleep(SWEEP).await;
+            tokio::time::sleep(RESYNC_PERIOD).await;
             self.requeue_all();
         }
     }
 
     fn requeue_all(&self) {
-        let concerned = self.graph.lock().candidates();
-        concerned.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
+        let candidates = self.graph.lock().candidates();
+        candidates.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
     }
 
     fn node(&self, uid: &str) -> Option<Node> {
         self.graph.lock().get(uid).cloned()
     }
 
-    async fn reconcile(&self, uid: &str) -> Reconciled {
+    async fn reconcile(&self, uid: &str) -> ReconcileResult {
         let Some(node) = self.node(uid) else { return Ok(None) };
         let mut owners = Vec::new();
-        if !node.meta.is_deleted() {
+        if !node.meta.is_terminating() {
             for owner in &node.meta.owner_references {
-                owners.push(self.state_of(owner, &node).await?);
+                owners.push(self.owner_state(owner, &node).await?);
             }
         }
-        let verdict = self.graph.lock().decide(uid, &owners);
-        match verdict {
-            Verdict::Keep => Ok(()),
-            Verdict::EnqueueDependents(uids) => {
+        let action = self.graph.lock().decide(uid, &owners);
+        match action {
+            Action::Keep => Ok(()),
+            Action::EnqueueDependents(uids) => {
                 uids.into_iter().for_each(|uid| self.queue.add(ObjectKey::new("", uid)));
                 Ok(())
             }
-            Verdict::Finish => self.release(&node, FOREGROUND).await,
-            Verdict::Forget(uids) => self.forget_owners(&node, &uids).await,
-            Verdict::Delete { foreground, unblock } => {
+            Action::RemoveForegroundFinalizer => {
+                self.remove_finalizer(&node, FOREGROUND_FINALIZER).await
+            }
+            Action::RemoveOwnerReferences(uids) => self.remove_owner_references(&node, &uids).await,
+            Action::Delete { foreground, unblock } => {
                 if unblock {
                     return self.unblock(&node).await.map(|()| None);
                 }
                 self.delete(&node, foreground).await
             }
-            Verdict::Orphan(uids) => {
+            Action::Orphan(uids) => {
                 let dependents = uids.iter().filter_map(|uid| self.node(uid));
-                let works: Vec<_> = dependents
-                    .map(async |dependent| self.forget_owners(&dependent, &[uid.to_owned()]).await)
+                let patches: Vec<_> = dependents
+                    .map(async |dependent| {
+                        self.remove_owner_references(&dependent, &[uid.to_owned()]).await
+                    })
                     .collect();
-                futures::future::join_all(works)
+                futures::future::join_all(patches)
                     .await
                     .into_iter()
                     .collect::<Result<(), Error>>()?;
-                self.release(&node, ORPHAN).await
+                self.remove_finalizer(&node, ORPHAN_FINALIZER).await
             }
         }?;
         Ok(None)
     }
 
     /// Returns an owner's state, querying the API server if the owner is not in the graph.
-    async fn state_of(&self, owner: &OwnerReference, dependent: &Node) -> Result<Owner, Error> {
-        let known = self.graph.lock().owner(owner, &dependent.meta);
-        if matches!(known, Owner::Solid | Owner::Waiting) {
-            return Ok(known);
+    async fn owner_state(
+        &self,
+        owner: &OwnerReference,
+        dependent: &Node,
+    ) -> Result<OwnerState, Error> {
+        let state = self.graph.lock().owner(owner, &dependent.meta);
+        if matches!(state, OwnerState::Present | OwnerState::Waiting) {
+            return Ok(state);
         }
         let group = owner.api_version.split_once('/').map_or("", |(group, _)| group);
         let kind = self.kinds.lock().get(&(group.to_owned(), owner.kind.clone())).copied();
         // The owner's kind is not served, but may be served again later. Keep the dependent unless
         // the owner's deletion was observed.
-        let Some(kind) = kind else { return Ok(known) };
+        let Some(kind) = kind else { return Ok(state) };
         if kind.namespaced && dependent.meta.namespace.is_empty() {
-            let words = format!(
+            let message = format!(
                 "ownerRef [{}/{}, namespace: , name: {}, uid: {}] does not exist in namespace \"\"",
                 owner.api_version, owner.kind, owner.name, owner.uid
             );
@@ -320,28 +343,31 @@ impl Collector {
                 &object,
                 EventType::Warning,
                 "OwnerRefInvalidNamespace",
-                words,
+                message,
             );
-            return Ok(Owner::Unknown);
+            return Ok(OwnerState::Unknown);
         }
         let namespace = if kind.namespaced { dependent.meta.namespace.as_str() } else { "" };
-        match self.context.client().get::<Bare>(kind, namespace, &owner.name).await {
-            Ok(found) if found.metadata.uid == owner.uid => Ok(Owner::Solid),
-            Ok(_) => Ok(Owner::Gone),
-            Err(error) if error.is_not_found() => Ok(Owner::Gone),
+        match self.context.client().get::<PartialObjectMetadata>(kind, namespace, &owner.name).await
+        {
+            Ok(live) if live.metadata.uid == owner.uid => Ok(OwnerState::Present),
+            Ok(_) => Ok(OwnerState::Absent),
+            Err(error) if error.is_not_found() => Ok(OwnerState::Absent),
             Err(error) => Err(error),
         }
     }
 
     async fn delete(&self, node: &Node, foreground: bool) -> Result<(), Error> {
-        let how = match node {
-            _ if foreground || node.meta.has_finalizer(FOREGROUND) => PropagationPolicy::Foreground,
-            _ if node.meta.has_finalizer(ORPHAN) => PropagationPolicy::Orphan,
+        let policy = match node {
+            _ if foreground || node.meta.has_finalizer(FOREGROUND_FINALIZER) => {
+                PropagationPolicy::Foreground
+            }
+            _ if node.meta.has_finalizer(ORPHAN_FINALIZER) => PropagationPolicy::Orphan,
             _ => PropagationPolicy::Background,
         };
         // Use preconditions, because its owners may have changed since the decision.
-        let judged = only_version(&node.meta.uid, &node.meta.resource_version);
-        let options = DeleteOptions { propagation_policy: Some(how), ..judged };
+        let preconditions = delete_options_for_version(&node.meta.uid, &node.meta.resource_version);
+        let options = DeleteOptions { propagation_policy: Some(policy), ..preconditions };
         ignore_not_found(
             self.context
                 .client()
@@ -363,15 +389,16 @@ impl Collector {
         )
     }
 
-    async fn release(&self, node: &Node, finalizer: &str) -> Result<(), Error> {
-        let kept: Vec<_> = node.meta.finalizers.iter().filter(|name| *name != finalizer).collect();
-        self.patch(node, json!({ "finalizers": kept })).await
+    async fn remove_finalizer(&self, node: &Node, finalizer: &str) -> Result<(), Error> {
+        let remaining: Vec<_> =
+            node.meta.finalizers.iter().filter(|name| *name != finalizer).collect();
+        self.patch(node, json!({ "finalizers": remaining })).await
     }
 
-    async fn forget_owners(&self, node: &Node, uids: &[String]) -> Result<(), Error> {
-        let kept: Vec<_> =
+    async fn remove_owner_references(&self, node: &Node, uids: &[String]) -> Result<(), Error> {
+        let remaining: Vec<_> =
             node.meta.owner_references.iter().filter(|owner| !uids.contains(&owner.uid)).collect();
-        self.patch(node, json!({ "ownerReferences": kept })).await
+        self.patch(node, json!({ "ownerReferences": remaining })).await
     }
 
     /// Breaks a cycle by clearing `blockOwnerDeletion`. The update enqueues the object again.
@@ -409,7 +436,7 @@ mod tests {
                 "ownerReferences": [owner("there"), owner("gone")],
             },
         });
-        let there = json!({
+        let present = json!({
             "apiVersion": "v1",
             "kind": "ConfigMap",
             "metadata": {"name": "there", "namespace": "n", "uid": "there"},
@@ -420,16 +447,16 @@ mod tests {
             "reason": "InternalError",
             "message": "cannot be decrypted",
         });
-        let is_reported = |object: &Value| {
+        let has_one_owner = |object: &Value| {
             object["metadata"]["ownerReferences"].as_array().is_some_and(|owners| owners.len() == 1)
         };
-        let documents = [("/api/v1/secrets", failure)];
-        testing::work_until_changed(
+        let responses = [("/api/v1/secrets", failure)];
+        testing::run_until_object_matches(
             &[start],
-            [owned, there],
-            documents,
+            [owned, present],
+            responses,
             ("v1/configmaps", "n/owned"),
-            is_reported,
+            has_one_owner,
         )
         .await;
     }
@@ -439,7 +466,7 @@ mod tests {
         let metadata = json!({
             "name": "owner",
             "namespace": "n",
-            "finalizers": [ORPHAN],
+            "finalizers": [ORPHAN_FINALIZER],
             "deletionTimestamp": "2026-01-01T00:00:00Z",
         });
         let owner = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
@@ -449,7 +476,7 @@ mod tests {
             "namespaced": true,
             "verbs": ["delete", "list", "watch"],
         });
-        let documents = [
+        let responses = [
             (
                 "/apis",
                 json!({"groups": [{"name": "example.com", "preferredVersion": {"version": "v1"}}]}),
@@ -461,11 +488,11 @@ mod tests {
             ),
         ];
         let path = "/api/v1/namespaces/n/configmaps/owner";
-        for (time, is_let_go) in [(SYNC_TIMEOUT / 2, false), (SYNC_TIMEOUT * 2, true)] {
+        for (time, is_released) in [(SYNC_TIMEOUT / 2, false), (SYNC_TIMEOUT * 2, true)] {
             let requests =
-                testing::requests_within(&[start], [owner.clone()], documents.clone(), time, path)
+                testing::count_requests(&[start], [owner.clone()], responses.clone(), time, path)
                     .await;
-            assert_eq!(requests > 0, is_let_go, "within {time:?}");
+            assert_eq!(requests > 0, is_released, "within {time:?}");
         }
     }
 }

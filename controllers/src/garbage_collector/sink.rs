@@ -16,29 +16,29 @@ pub struct GraphSink {
     key: std::sync::Arc<ResourceKey>,
     /// Whether a list has started before, in which case the graph may hold objects that the next
     /// list lacks.
-    has_begun: bool,
+    has_listed: bool,
     /// UIDs received in the current relist; `None` during the initial list and between lists.
-    listed: Option<HashSet<String>>,
+    relisted_uids: Option<HashSet<String>>,
     synced: watch::Sender<bool>,
 }
 
 impl GraphSink {
     /// `synced` becomes true when the first list completes.
     pub fn new(collector: Weak<Collector>, key: ResourceKey, synced: watch::Sender<bool>) -> Self {
-        Self { collector, key: key.into(), has_begun: false, listed: None, synced }
+        Self { collector, key: key.into(), has_listed: false, relisted_uids: None, synced }
     }
 }
 
 impl Sink for GraphSink {
     fn begin_list(&mut self) {
-        self.listed = self.has_begun.then(HashSet::new);
-        self.has_begun = true;
+        self.relisted_uids = self.has_listed.then(HashSet::new);
+        self.has_listed = true;
     }
 
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
         let meta: Meta = metadata::of(object)?;
-        if let Some(listed) = &mut self.listed {
-            listed.insert(meta.uid.clone());
+        if let Some(relisted_uids) = &mut self.relisted_uids {
+            relisted_uids.insert(meta.uid.clone());
         }
         if let Some(collector) = self.collector.upgrade() {
             collector.apply_change(&self.key, |graph| graph.put(&self.key, &meta));
@@ -56,8 +56,10 @@ impl Sink for GraphSink {
     }
 
     fn end_list(&mut self) {
-        if let (Some(listed), Some(collector)) = (self.listed.take(), self.collector.upgrade()) {
-            collector.apply_change(&self.key, |graph| graph.keep_only(&self.key, &listed));
+        if let (Some(relisted_uids), Some(collector)) =
+            (self.relisted_uids.take(), self.collector.upgrade())
+        {
+            collector.apply_change(&self.key, |graph| graph.retain_kind(&self.key, &relisted_uids));
         }
         self.synced.send_replace(true);
     }

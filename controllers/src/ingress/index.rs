@@ -260,7 +260,7 @@ fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
     node.condition(condition_type::READY)
-        .filter(|ready| ready.status == ConditionStatus::True && !node.metadata.is_deleted())?;
+        .filter(|ready| ready.status == ConditionStatus::True && !node.metadata.is_terminating())?;
     let address = annotation(ADDRESS_ANNOTATION)
         .or_else(|| node.address("ExternalIP"))
         .or_else(|| node.address("InternalIP"))?;

@@ -61,9 +61,9 @@ use self::{
     watches::{Watches, synced},
 };
 use crate::{
-    conditional_write::{only_version, write_status},
+    conditional_write::{delete_options_for_version, write_status},
     context::context,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads services, namespaces, nodes);
@@ -201,7 +201,7 @@ fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
     (plan, exists)
 }
 
-async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
+async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResult {
     let Controller { context, index, caches, .. } = &*controller;
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
     let built_in = [INGRESSES, INGRESS_CLASSES].into_iter().find(|resource| resource.kind == kind);
@@ -281,7 +281,7 @@ impl Controller {
         mut plan: Plan,
         record: &str,
         stored: Option<&Stored>,
-    ) -> Reconciled {
+    ) -> ReconcileResult {
         let writes = async {
             let status = write_status(
                 &self.context,
@@ -322,7 +322,7 @@ impl Controller {
         let name = records::secret_name(RECORD_KIND, record);
         if !plan.has_shard() {
             let Some(stored) = stored else { return Ok(()) };
-            let options = only_version(&stored.uid, &stored.resource_version);
+            let options = delete_options_for_version(&stored.uid, &stored.resource_version);
             return ignore_not_found(client.delete(SECRETS, NAMESPACE, &name, &options).await);
         }
         let encoded = records::encode(RECORD_KIND, record, &plan.shard);

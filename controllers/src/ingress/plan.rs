@@ -13,7 +13,7 @@ use super::{
     shard::{certificate_claim, match_claim, name_claim},
     view::{Problem, View},
 };
-use crate::model::{Meta, second};
+use crate::model::{Meta, truncate_to_seconds};
 
 /// Leaves room for the rest of the shard within a Secret's limit of 1 MiB.
 const BYTES_MAX: usize = 1_000_000;
@@ -42,7 +42,7 @@ impl Plan {
         let shared_with = object.metadata.annotation(SHARE_ANNOTATION).split(',').map(str::trim);
         Self {
             shared_with: shared_with.filter(|name| !name.is_empty()).map(str::to_owned).collect(),
-            metadata: object.metadata.identity(),
+            metadata: object.metadata.without_labels_and_annotations(),
             shard: Shard { source: source(kind, &object.metadata), ..Shard::default() },
             old_status: object.status.clone(),
             ..Self::default()
@@ -155,8 +155,10 @@ impl Plan {
         let own = wanted.iter().map(|&(kind, is_true, problem)| {
             let status = if is_true { "True" } else { "False" };
             let same = old().find(|old| old["type"] == kind && old["status"] == status);
-            let since = same
-                .map_or_else(|| json!(second(view.now)), |old| old["lastTransitionTime"].clone());
+            let since = same.map_or_else(
+                || json!(truncate_to_seconds(view.now)),
+                |old| old["lastTransitionTime"].clone(),
+            );
             let (reason, message) =
                 problem.map_or((kind, ""), |(reason, message)| (*reason, message.as_str()));
             json!({

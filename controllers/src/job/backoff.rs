@@ -7,7 +7,7 @@ use kontiki_backoff::Exponential;
 
 use super::{
     Job,
-    policy::{Verdict, evaluate},
+    policy::{FailureDecision, evaluate},
 };
 use crate::model::Pod;
 
@@ -19,21 +19,21 @@ pub const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-
 
 /// Failures since the last success.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Failures {
+pub struct BackoffState {
     count: i64,
     last: Option<Timestamp>,
 }
 
-impl Failures {
+impl BackoffState {
     /// Returns the state updated with newly finished pods.
-    pub fn after(self, succeeded: &[&Arc<Pod>], failed: &[&Arc<Pod>]) -> Self {
+    pub fn updated(self, succeeded: &[&Arc<Pod>], failed: &[&Arc<Pod>]) -> Self {
         let success = succeeded.iter().map(|pod| pod.finished_at()).max();
-        let late = failed
+        let since_success = failed
             .iter()
             .map(|pod| pod.finished_at())
             .filter(|at| success.is_none_or(|success| *at > success));
         let (count, last) =
-            late.fold((0, None), |(count, last), at| (count + 1, last.max(Some(at))));
+            since_success.fold((0, None), |(count, last), at| (count + 1, last.max(Some(at))));
         match success {
             Some(_) => Self { count, last },
             None => Self { count: self.count + count, last: last.or(self.last) },
@@ -41,15 +41,17 @@ impl Failures {
     }
 
     /// The remaining backoff before another pod may be created.
-    pub fn wait(&self, now: Timestamp) -> Option<Duration> {
-        left(self.count, self.last?, now)
+    pub fn remaining(&self, now: Timestamp) -> Option<Duration> {
+        remaining_backoff(self.count, self.last?, now)
     }
 }
 
-fn left(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
+fn remaining_backoff(count: i64, last: Timestamp, now: Timestamp) -> Option<Duration> {
     let retry = u32::try_from(count - 1).ok()?;
-    let wait = SignedDuration::try_from(BACKOFF.delay(retry)).ok()?;
-    Duration::try_from(wait - now.duration_since(last)).ok().filter(|left| !left.is_zero())
+    let delay = SignedDuration::try_from(BACKOFF.delay(retry)).ok()?;
+    Duration::try_from(delay - now.duration_since(last))
+        .ok()
+        .filter(|remaining| !remaining.is_zero())
 }
 
 /// The failure counts of one completion index.
@@ -64,28 +66,28 @@ pub struct IndexFailures {
 /// The earlier failures of the pod's completion index.
 #[must_use]
 pub fn index_failures(pod: &Pod) -> IndexFailures {
-    let number = |name: &str| {
-        pod.metadata.annotation(name).parse::<i64>().ok().filter(|number| *number >= 0).unwrap_or(0)
+    let count = |name: &str| {
+        pod.metadata.annotation(name).parse::<i64>().ok().filter(|count| *count >= 0).unwrap_or(0)
     };
-    IndexFailures { counted: number(INDEX_FAILURES), ignored: number(INDEX_IGNORED_FAILURES) }
+    IndexFailures { counted: count(INDEX_FAILURES), ignored: count(INDEX_IGNORED_FAILURES) }
 }
 
 /// The total number of earlier failures of the pod's completion index.
-pub fn all_index_failures(pod: &Pod) -> i64 {
+pub fn total_index_failures(pod: &Pod) -> i64 {
     let IndexFailures { counted, ignored } = index_failures(pod);
     counted + ignored
 }
 
 /// The counted and ignored failures that the replacement of a failed pod inherits.
-pub fn inherited(job: &Job, pod: &Pod) -> IndexFailures {
+pub fn inherited_failures(job: &Job, pod: &Pod) -> IndexFailures {
     let IndexFailures { counted, ignored } = index_failures(pod);
     match evaluate(job.spec.pod_failure_policy.as_ref(), pod) {
-        Verdict::Ignore => IndexFailures { counted, ignored: ignored + 1 },
+        FailureDecision::Ignore => IndexFailures { counted, ignored: ignored + 1 },
         _ => IndexFailures { counted: counted + 1, ignored },
     }
 }
 
 /// The remaining backoff for the index of a failed pod.
-pub fn index_wait(pod: &Pod, now: Timestamp) -> Option<Duration> {
-    left(all_index_failures(pod) + 1, pod.finished_at(), now)
+pub fn remaining_index_backoff(pod: &Pod, now: Timestamp) -> Option<Duration> {
+    remaining_backoff(total_index_failures(pod) + 1, pod.finished_at(), now)
 }

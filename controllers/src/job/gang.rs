@@ -41,7 +41,7 @@ pub(super) fn group_name(job: &Job) -> Option<String> {
 
 /// The gang's minimum: at most the number of pods that can still count towards it, which includes
 /// the `succeeded` pods that exist.
-fn minimum(job: &Job, status: &JobStatus, succeeded: usize) -> Option<i64> {
+fn min_count(job: &Job, status: &JobStatus, succeeded: usize) -> Option<i64> {
     let completions = job.spec.completions.unwrap_or(i32::MAX.into());
     let failed =
         Indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions).len();
@@ -63,17 +63,17 @@ pub(super) async fn sync(
     plan: &Plan,
 ) -> Result<(), Error> {
     let Some(name) =
-        group_name(job).filter(|_| plan.status.active > 0 && !job.metadata.is_deleted())
+        group_name(job).filter(|_| plan.status.active > 0 && !job.metadata.is_terminating())
     else {
         return Ok(());
     };
     let is_scheduling =
         !plan.create.is_empty() || pods.iter().any(|pod| pod.spec.node_name.is_empty());
     let succeeded = pods.iter().filter(|pod| pod.status.phase == PodPhase::Succeeded).count();
-    let Some(minimum) = minimum(job, &plan.status, succeeded).filter(|_| is_scheduling) else {
+    let Some(count) = min_count(job, &plan.status, succeeded).filter(|_| is_scheduling) else {
         return Ok(());
     };
-    write(context, owner, &name, minimum).await.inspect_err(|error| {
+    ensure_pod_group(context, owner, &name, count).await.inspect_err(|error| {
         let hint =
             if error.is_not_found() { "; every server needs --enable-gang-scheduling" } else { "" };
         owner.record_event(
@@ -86,10 +86,15 @@ pub(super) async fn sync(
 }
 
 /// Creates the PodGroup. Its policy is immutable, so one with another minimum is replaced.
-async fn write(context: &Context, owner: Owner<'_>, name: &str, minimum: i64) -> Result<(), Error> {
+async fn ensure_pod_group(
+    context: &Context,
+    owner: Owner<'_>,
+    name: &str,
+    count: i64,
+) -> Result<(), Error> {
     let client = context.client();
     let namespace = &owner.meta.namespace;
-    let policy = json!({ "gang": { "minCount": minimum } });
+    let policy = json!({ "gang": { "minCount": count } });
     match client.get::<PodGroup>(POD_GROUPS, namespace, name).await {
         Ok(group) if group.spec.scheduling_policy == policy => return Ok(()),
         Ok(group) if json!(group.metadata.owner_references.first()) == owner.controller() => {
@@ -130,7 +135,7 @@ mod tests {
                 "status": status,
             });
             let job: Job = serde_json::from_value(job).unwrap();
-            assert_eq!(minimum(&job, &job.status, succeeded), expected, "{job:?}");
+            assert_eq!(min_count(&job, &job.status, succeeded), expected, "{job:?}");
         }
     }
 }

@@ -10,14 +10,14 @@ pub struct Indexes(BTreeMap<i64, i64>);
 impl Indexes {
     /// Parses a set, skipping malformed entries and indexes at or above `completions`.
     pub fn parse(text: &str, completions: i64) -> Self {
-        let mut found = Self::default();
+        let mut set = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             if let (Ok(first), Ok(last)) = (first.parse::<i64>(), last.parse::<i64>()) {
-                found.add(first.max(0), last.min(completions - 1));
+                set.add(first.max(0), last.min(completions - 1));
             }
         }
-        found
+        set
     }
 
     fn add(&mut self, mut first: i64, mut last: i64) {
@@ -25,22 +25,22 @@ impl Indexes {
             return;
         }
         // Merge overlapping and adjacent ranges.
-        let near: Vec<_> = self
+        let overlapping: Vec<_> = self
             .0
             .range(..=last + 1)
             .rev()
             .take_while(|(_, end)| **end + 1 >= first)
-            .map(|(begin, end)| (*begin, *end))
+            .map(|(start, end)| (*start, *end))
             .collect();
-        for (begin, end) in near {
-            self.0.remove(&begin);
-            first = first.min(begin);
+        for (start, end) in overlapping {
+            self.0.remove(&start);
+            first = first.min(start);
             last = last.max(end);
         }
         self.0.insert(first, last);
     }
 
-    pub fn has(&self, index: i64) -> bool {
+    pub fn contains(&self, index: i64) -> bool {
         self.0.range(..=index).next_back().is_some_and(|(_, last)| index <= *last)
     }
 
@@ -58,16 +58,16 @@ impl Indexes {
     }
 
     /// The size of the intersection.
-    pub fn common(&self, other: &Self) -> i64 {
+    pub fn intersection_len(&self, other: &Self) -> i64 {
         let overlap = |(first, last): (&i64, &i64)| -> i64 {
-            let near = other.0.range(..=*last).rev().take_while(|(_, end)| **end >= *first);
-            near.map(|(begin, end)| *last.min(end) - *first.max(begin) + 1).sum()
+            let overlapping = other.0.range(..=*last).rev().take_while(|(_, end)| **end >= *first);
+            overlapping.map(|(start, end)| *last.min(end) - *first.max(start) + 1).sum()
         };
         self.0.iter().map(overlap).sum()
     }
 
     /// Indexes below `completions` that are not in the set, in ascending order.
-    pub fn absent(&self, completions: i64) -> impl Iterator<Item = i64> {
+    pub fn missing(&self, completions: i64) -> impl Iterator<Item = i64> {
         let ends = self.0.values().map(|last| last + 1);
         let starts = self.0.keys().copied().chain([completions]);
         let gaps = std::iter::once(0).chain(ends).zip(starts);
@@ -77,16 +77,16 @@ impl Indexes {
 
 impl FromIterator<i64> for Indexes {
     fn from_iter<I: IntoIterator<Item = i64>>(indexes: I) -> Self {
-        let mut found = Self::default();
-        indexes.into_iter().for_each(|index| found.insert(index));
-        found
+        let mut set = Self::default();
+        indexes.into_iter().for_each(|index| set.insert(index));
+        set
     }
 }
 
 impl fmt::Display for Indexes {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (number, (first, last)) in self.0.iter().enumerate() {
-            formatter.write_str(if number > 0 { "," } else { "" })?;
+        for (position, (first, last)) in self.0.iter().enumerate() {
+            formatter.write_str(if position > 0 { "," } else { "" })?;
             match last - first {
                 0 => write!(formatter, "{first}")?,
                 1 => write!(formatter, "{first},{last}")?,
@@ -113,11 +113,11 @@ mod tests {
             ("x,2", "2"),
             ("7", ""),
         ];
-        for (text, wanted) in cases {
-            assert_eq!(Indexes::parse(text, 7).to_string(), wanted, "{text}");
+        for (text, expected) in cases {
+            assert_eq!(Indexes::parse(text, 7).to_string(), expected, "{text}");
         }
-        assert_eq!(Indexes::parse("0-3,7", 9).common(&Indexes::parse("2-5,7,8", 9)), 3);
-        assert_eq!(Indexes::parse("1,3-4", 9).absent(7).collect::<Vec<_>>(), [0, 2, 5, 6]);
+        assert_eq!(Indexes::parse("0-3,7", 9).intersection_len(&Indexes::parse("2-5,7,8", 9)), 3);
+        assert_eq!(Indexes::parse("1,3-4", 9).missing(7).collect::<Vec<_>>(), [0, 2, 5, 6]);
         assert_eq!(Indexes::parse("0-1999999999", 2_000_000_000).len(), 2_000_000_000);
     }
 }

@@ -10,7 +10,7 @@ pub mod indexes;
 pub mod plan;
 pub mod policy;
 #[cfg(test)]
-mod stale_tests;
+mod stale_cache_tests;
 mod state;
 mod status;
 mod sync;
@@ -34,11 +34,11 @@ use crate::{
 context!(Context reads jobs, pods);
 
 /// Finalizer of pods that have not been counted.
-pub const TRACKING: &str = "batch.kubernetes.io/job-tracking";
+pub const TRACKING_FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 /// Annotation and label of a pod's completion index.
 pub const COMPLETION_INDEX: &str = "batch.kubernetes.io/job-completion-index";
 /// The `spec.managedBy` value of the built-in controller.
-const MANAGER: &str = "kubernetes.io/job-controller";
+const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -145,14 +145,14 @@ pub struct JobStatus {
     pub completed_indexes: String,
     /// Indexes that failed permanently.
     pub failed_indexes: Option<String>,
-    pub uncounted_terminated_pods: Uncounted,
+    pub uncounted_terminated_pods: UncountedTerminatedPods,
     pub ready: Option<i64>,
 }
 
 /// UIDs of finished pods that are not yet included in the `succeeded` and `failed` counters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Uncounted {
+pub struct UncountedTerminatedPods {
     pub succeeded: Vec<String>,
     pub failed: Vec<String>,
 }
@@ -161,17 +161,17 @@ objects!(Job);
 
 impl Job {
     /// The `Complete` or `Failed` condition, if the Job has finished.
-    pub fn ended(&self) -> Option<&Condition> {
-        let ends = |condition: &&Condition| {
+    pub fn finished_condition(&self) -> Option<&Condition> {
+        let is_finished = |condition: &&Condition| {
             matches!(condition.r#type.as_str(), condition_type::COMPLETE | condition_type::FAILED)
                 && condition.status == ConditionStatus::True
         };
-        self.status.conditions.iter().find(ends)
+        self.status.conditions.iter().find(is_finished)
     }
 
     /// Whether an external controller manages the Job.
-    pub fn is_foreign(&self) -> bool {
-        !self.spec.managed_by.is_empty() && self.spec.managed_by != MANAGER
+    pub fn is_externally_managed(&self) -> bool {
+        !self.spec.managed_by.is_empty() && self.spec.managed_by != CONTROLLER_NAME
     }
 }
 

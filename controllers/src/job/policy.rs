@@ -66,7 +66,7 @@ pub struct SuccessRule {
 
 /// The action that the policy prescribes for a failed pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum FailureDecision {
     /// Count the failure towards the backoff limit.
     Count,
     /// Do not count the failure.
@@ -78,31 +78,31 @@ pub enum Verdict {
 }
 
 impl ExitCodes {
-    fn find<'a>(&self, pod: &'a Pod) -> Option<(&'a ContainerStatus, i64)> {
+    fn find_match<'a>(&self, pod: &'a Pod) -> Option<(&'a ContainerStatus, i64)> {
         let statuses =
             pod.status.container_statuses.iter().chain(&pod.status.init_container_statuses);
         let named = statuses
             .filter(|status| self.container_name.as_ref().is_none_or(|name| *name == status.name));
-        let ended =
+        let finished =
             named.filter_map(|status| Some((status, status.state.terminated.as_ref()?.exit_code)));
-        let holds = |code: i64| match self.operator {
+        let matches = |code: i64| match self.operator {
             ExitCodeOperator::In => self.values.contains(&code),
             ExitCodeOperator::NotIn => !self.values.contains(&code),
             ExitCodeOperator::Other(_) => false,
         };
-        let mut matching = ended.filter(|(_, code)| *code != 0 && holds(*code));
+        let mut matching = finished.filter(|(_, code)| *code != 0 && matches(*code));
         matching.next()
     }
 }
 
 /// Applies the first rule that matches a failed pod. Defaults to `Count`.
-pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
+pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> FailureDecision {
     let namespace = &pod.metadata.namespace;
     let name = &pod.metadata.name;
     for (index, rule) in policy.into_iter().flat_map(|policy| &policy.rules).enumerate() {
         let action = &rule.action;
-        let words = if let Some(codes) = &rule.on_exit_codes {
-            codes.find(pod).map(|(container, code)| {
+        let message = if let Some(codes) = &rule.on_exit_codes {
+            codes.find_match(pod).map(|(container, code)| {
                 let container = &container.name;
                 format!(
                     "Container {container} for pod {namespace}/{name} failed with exit code \
@@ -110,15 +110,17 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
                 )
             })
         } else {
-            let holds = |kind: &str, status: &ConditionStatus| {
-                rule.on_pod_conditions.iter().any(|one| one.r#type == kind && one.status == *status)
+            let matches = |type_: &str, status: &ConditionStatus| {
+                rule.on_pod_conditions
+                    .iter()
+                    .any(|pattern| pattern.r#type == type_ && pattern.status == *status)
             };
-            let found = pod
+            let matching_condition = pod
                 .status
                 .conditions
                 .iter()
-                .find(|condition| holds(&condition.r#type, &condition.status));
-            found.map(|condition| {
+                .find(|condition| matches(&condition.r#type, &condition.status));
+            matching_condition.map(|condition| {
                 format!(
                     "Pod {namespace}/{name} has condition {} matching {action} rule at index \
                      {index}",
@@ -126,27 +128,28 @@ pub fn evaluate(policy: Option<&FailurePolicy>, pod: &Pod) -> Verdict {
                 )
             })
         };
-        let Some(words) = words else { continue };
+        let Some(message) = message else { continue };
         return match action {
-            FailureAction::Ignore => Verdict::Ignore,
-            FailureAction::FailIndex => Verdict::FailIndex,
-            FailureAction::FailJob => Verdict::FailJob(words),
-            FailureAction::Count | FailureAction::Other(_) => Verdict::Count,
+            FailureAction::Ignore => FailureDecision::Ignore,
+            FailureAction::FailIndex => FailureDecision::FailIndex,
+            FailureAction::FailJob => FailureDecision::FailJob(message),
+            FailureAction::Count | FailureAction::Other(_) => FailureDecision::Count,
         };
     }
-    Verdict::Count
+    FailureDecision::Count
 }
 
 /// The position of the first success rule that is satisfied.
-pub fn success(job: &Job, completions: i64, succeeded: &Indexes) -> Option<usize> {
+pub fn matching_success_rule(job: &Job, completions: i64, succeeded: &Indexes) -> Option<usize> {
     let policy = job.spec.success_policy.as_ref().filter(|_| !succeeded.is_empty())?;
     policy.rules.iter().position(|rule| {
         let Some(indexes) = &rule.succeeded_indexes else {
             return rule.succeeded_count.is_some_and(|count| succeeded.len() >= count);
         };
-        let wanted = Indexes::parse(indexes, completions);
-        let common = wanted.common(succeeded);
-        !wanted.is_empty()
-            && (common == wanted.len() || rule.succeeded_count.is_some_and(|count| common >= count))
+        let required = Indexes::parse(indexes, completions);
+        let matched = required.intersection_len(succeeded);
+        !required.is_empty()
+            && (matched == required.len()
+                || rule.succeeded_count.is_some_and(|count| matched >= count))
     })
 }

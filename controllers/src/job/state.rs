@@ -7,7 +7,7 @@ use kontiki_client::reflector::ObjectKey;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::backoff::Failures;
+use super::backoff::BackoffState;
 use crate::{expectations, model::Meta};
 
 #[derive(Default)]
@@ -16,27 +16,27 @@ pub struct JobStates(Mutex<HashMap<ObjectKey, JobState>>);
 #[derive(Default)]
 struct JobState {
     uid: String,
-    failures: Failures,
+    failures: BackoffState,
     /// The resourceVersion of the last status write.
     version: u64,
     /// Deadline for the cache to reflect the last status write.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-fn number(version: &str) -> u64 {
+fn parse_version(version: &str) -> u64 {
     version.parse().unwrap_or(0)
 }
 
 impl JobStates {
     /// Runs the closure on a Job's state. A Job that was recreated with the same name starts with a
     /// fresh state.
-    fn with<T>(&self, job: &Meta, observed: impl FnOnce(&mut JobState) -> T) -> T {
-        let mut all = self.0.lock();
-        let known = all.entry(job.key()).or_default();
-        if known.uid != job.uid {
-            *known = JobState { uid: job.uid.clone(), ..JobState::default() };
+    fn with<T>(&self, job: &Meta, access: impl FnOnce(&mut JobState) -> T) -> T {
+        let mut states = self.0.lock();
+        let state = states.entry(job.key()).or_default();
+        if state.uid != job.uid {
+            *state = JobState { uid: job.uid.clone(), ..JobState::default() };
         }
-        observed(known)
+        access(state)
     }
 
     pub fn forget(&self, key: &ObjectKey) {
@@ -44,25 +44,25 @@ impl JobStates {
     }
 
     /// The Job's failures since its last success.
-    pub fn failures(&self, job: &Meta) -> Failures {
-        self.with(job, |known| known.failures)
+    pub fn failures(&self, job: &Meta) -> BackoffState {
+        self.with(job, |state| state.failures)
     }
 
     /// Records a status write and the failures that it accounts for.
-    pub fn wrote(&self, job: &Meta, version: &str, failures: Failures) {
-        self.with(job, |known| {
-            known.version = number(version);
-            known.failures = failures;
-            known.until = Some(Instant::now() + expectations::TIMEOUT);
+    pub fn record_write(&self, job: &Meta, version: &str, failures: BackoffState) {
+        self.with(job, |state| {
+            state.version = parse_version(version);
+            state.failures = failures;
+            state.deadline = Some(Instant::now() + expectations::TIMEOUT);
         });
     }
 
     /// Whether the cached Job is older than the last status write. Syncing it would repeat finished
     /// work.
-    pub fn is_ahead_of(&self, job: &Meta) -> bool {
-        self.with(job, |known| {
-            known.until.is_some_and(|until| Instant::now() < until)
-                && number(&job.resource_version) < known.version
+    pub fn is_cache_stale(&self, job: &Meta) -> bool {
+        self.with(job, |state| {
+            state.deadline.is_some_and(|deadline| Instant::now() < deadline)
+                && parse_version(&job.resource_version) < state.version
         })
     }
 }

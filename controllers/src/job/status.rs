@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 
 use super::{Job, JobStatus};
-use crate::model::{Condition, ConditionStatus, condition_type, second};
+use crate::model::{Condition, ConditionStatus, condition_type, truncate_to_seconds};
 
 /// Moves pods whose tracking finalizer is gone from `uncountedTerminatedPods` to the counters.
-pub fn settle(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
+pub fn count_untracked_pods(status: &mut JobStatus, is_tracked: impl Fn(&str) -> bool) {
     let uncounted = &mut status.uncounted_terminated_pods;
     for (list, count) in [
         (&mut uncounted.succeeded, &mut status.succeeded),
@@ -26,38 +26,38 @@ pub fn update_suspended(job: &Job, status: &mut JobStatus, now: Timestamp) -> Op
         .iter()
         .find(|condition| condition.r#type == condition_type::SUSPENDED)
         .map(|condition| condition.status == ConditionStatus::True);
-    let turned = match (job.spec.suspend, before) {
+    let is_suspended = match (job.spec.suspend, before) {
         (true, None | Some(false)) => true,
         (false, Some(true)) => false,
         _ => return None,
     };
-    let (value, reason, message) = if turned {
+    let (value, reason, message) = if is_suspended {
         (ConditionStatus::True, "JobSuspended", "Job suspended")
     } else {
         (ConditionStatus::False, "JobResumed", "Job resumed")
     };
-    put(&mut status.conditions, condition_type::SUSPENDED, reason, message, now);
+    set_condition_true(&mut status.conditions, condition_type::SUSPENDED, reason, message, now);
     if let Some(condition) =
         status.conditions.iter_mut().find(|condition| condition.r#type == condition_type::SUSPENDED)
     {
         condition.status = value;
     }
-    status.start_time = (!turned).then(|| second(now));
-    Some(turned)
+    status.start_time = (!is_suspended).then(|| truncate_to_seconds(now));
+    Some(is_suspended)
 }
 
 /// Sets a condition of the status to true.
-pub fn put(
+pub fn set_condition_true(
     conditions: &mut Vec<Condition>,
-    kind: &str,
+    type_: &str,
     reason: &str,
     message: &str,
     now: Timestamp,
 ) {
-    conditions.retain(|condition| condition.r#type != kind);
-    let now = Some(second(now));
+    conditions.retain(|condition| condition.r#type != type_);
+    let now = Some(truncate_to_seconds(now));
     conditions.push(Condition {
-        r#type: kind.to_owned(),
+        r#type: type_.to_owned(),
         status: ConditionStatus::True,
         reason: reason.to_owned(),
         message: message.to_owned(),

@@ -7,11 +7,11 @@ use kontiki_api::resources::JOBS;
 use serde_json::json;
 
 use super::{
-    backoff::Failures,
+    backoff::BackoffState,
     plan::{NewPod, Plan, finish, plan},
-    policy::{Verdict, evaluate},
-    status::settle,
-    sync::body,
+    policy::{FailureDecision, evaluate},
+    status::count_untracked_pods,
+    sync::build_pod,
     *,
 };
 use crate::{
@@ -35,18 +35,18 @@ fn pod(text: &str) -> Arc<Pod> {
     let (head, code) = text
         .split_once('x')
         .map_or((text, None), |(head, code)| (head, Some(code.parse::<i64>().unwrap())));
-    let body = head.trim_end_matches(['+', '!', '-', '.']);
-    let marks = &head[body.len()..];
-    let has = |mark: char| marks.contains(mark);
+    let build_pod = head.trim_end_matches(['+', '!', '-', '.']);
+    let flags = &head[build_pod.len()..];
+    let has = |flag: char| flags.contains(flag);
     let (name, index) =
-        body.split_once('@').map_or((body, None), |(name, index)| (name, Some(index)));
+        build_pod.split_once('@').map_or((build_pod, None), |(name, index)| (name, Some(index)));
     let at = "2026-01-01T00:00:00Z";
     let mut pod = json!({
         "metadata": {
             "name": name,
             "namespace": "n",
             "uid": name,
-            "finalizers": if has('.') { vec![] } else { vec![TRACKING] },
+            "finalizers": if has('.') { vec![] } else { vec![TRACKING_FINALIZER] },
         },
         "status": {
             "phase": if has('+') { "Succeeded" } else if has('!') { "Failed" } else { "Running" },
@@ -75,7 +75,7 @@ fn at(second: i64) -> Timestamp {
 }
 
 fn decide(job: &Job, existing: &str) -> Plan {
-    plan(job, &pods(existing), Failures::default(), at(60))
+    plan(job, &pods(existing), BackoffState::default(), at(60))
 }
 
 fn names(pods: &[Arc<Pod>]) -> String {
@@ -85,11 +85,12 @@ fn names(pods: &[Arc<Pod>]) -> String {
 /// Formats the created indexes, the deleted, removed and released pods, and the reason why the Job
 /// ends.
 fn show(plan: &Plan) -> String {
-    let seat = |seat: &NewPod| seat.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
-    let create: Vec<_> = plan.create.iter().map(seat).collect();
-    let end = plan.end.as_ref().map_or("", |end| end.reason.as_str());
+    let new_pod =
+        |new_pod: &NewPod| new_pod.index.map_or_else(|| "*".to_owned(), |index| index.to_string());
+    let create: Vec<_> = plan.create.iter().map(new_pod).collect();
+    let outcome = plan.outcome.as_ref().map_or("", |outcome| outcome.reason.as_str());
     format!(
-        "+{} -{} ~{} ={} {end}",
+        "+{} -{} ~{} ={} {outcome}",
         create.join(","),
         names(&plan.delete),
         names(&plan.remove),
@@ -114,10 +115,10 @@ fn active_pods_match_parallelism_and_completions() {
         (&queue, "a+ b+", "+ - ~ =a,b CompletionsReached"),
         (&suspended, "a b", "+ - ~a,b = "),
     ];
-    for (spec, existing, wanted) in cases {
+    for (spec, existing, expected) in cases {
         assert_eq!(
             show(&decide(&job(spec.clone(), json!({})), existing)),
-            wanted,
+            expected,
             "{spec} | {existing}"
         );
     }
@@ -134,22 +135,23 @@ fn job_fails_at_backoff_limit_or_deadline() {
         (&limited, json!({"failed": 2}), "c", "+ -c ~ =c BackoffLimitExceeded"),
         (&timed, started.clone(), "a b", "+ -a,b ~ =a,b DeadlineExceeded"),
     ];
-    for (spec, status, existing, wanted) in cases {
+    for (spec, status, existing, expected) in cases {
         assert_eq!(
             show(&decide(&job(spec.clone(), status.clone()), existing)),
-            wanted,
+            expected,
             "{spec} {status} | {existing}"
         );
     }
-    let plan = plan(&job(timed, started), &pods("a b"), Failures::default(), at(10));
+    let plan = plan(&job(timed, started), &pods("a b"), BackoffState::default(), at(10));
     assert_eq!(plan.requeue_after, Some(Duration::from_secs(20)));
 }
 
 #[test]
 fn maximum_active_deadline_does_not_overflow() {
     for start in [at(0), at(120)] {
-        let patient = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": start}));
-        assert!(decide(&patient, "a").requeue_after > Some(Duration::from_secs(1 << 62)));
+        let unlimited =
+            job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": start}));
+        assert!(decide(&unlimited, "a").requeue_after > Some(Duration::from_secs(1 << 62)));
     }
 }
 
@@ -165,15 +167,15 @@ fn indexed_job_runs_one_pod_per_index_in_ascending_order() {
         (json!({}), "a@0 b", "+ - ~b = "),
         (json!({"completedIndexes": "0-2"}), "d@3+", "+ - ~ =d CompletionsReached"),
     ];
-    for (status, existing, wanted) in cases {
+    for (status, existing, expected) in cases {
         assert_eq!(
             show(&decide(&job(indexed.clone(), status.clone()), existing)),
-            wanted,
+            expected,
             "{status} | {existing}"
         );
     }
-    let found = decide(&job(indexed, json!({"completedIndexes": "0"})), "b@1+ c@2");
-    assert_eq!((found.status.completed_indexes.as_str(), found.status.succeeded), ("0,1", 2));
+    let actual = decide(&job(indexed, json!({"completedIndexes": "0"})), "b@1+ c@2");
+    assert_eq!((actual.status.completed_indexes.as_str(), actual.status.succeeded), ("0,1", 2));
 }
 
 #[test]
@@ -197,7 +199,7 @@ fn backoff_limit_applies_per_index() {
     let second = plan(
         &job(spec.clone(), json!({"completedIndexes": "1"})),
         &[Arc::new(second)],
-        Failures::default(),
+        BackoffState::default(),
         at(60),
     );
     assert_eq!(
@@ -208,7 +210,7 @@ fn backoff_limit_applies_per_index() {
     capped["completions"] = json!(9);
     capped["maxFailedIndexes"] = json!(0);
     let capped = decide(&job(capped, json!({"failedIndexes": "3"})), "a@0");
-    assert_eq!(capped.end.unwrap().reason, "MaxFailedIndexesExceeded");
+    assert_eq!(capped.outcome.unwrap().reason, "MaxFailedIndexesExceeded");
 }
 
 #[test]
@@ -231,15 +233,16 @@ fn first_matching_pod_failure_rule_applies() {
         ],
     });
     let policy: FailurePolicy = serde_json::from_value(rules.clone()).unwrap();
-    let words = "Container c for pod n/a failed with exit code 42 matching FailJob rule at index 1"
-        .to_owned();
+    let message =
+        "Container c for pod n/a failed with exit code 42 matching FailJob rule at index 1"
+            .to_owned();
     let cases = [
-        ("a!x42", Verdict::FailJob(words.clone())),
-        ("a!x7", Verdict::FailIndex),
-        ("a!x1", Verdict::Count),
+        ("a!x42", FailureDecision::FailJob(message.clone())),
+        ("a!x7", FailureDecision::FailIndex),
+        ("a!x1", FailureDecision::Count),
     ];
-    for (text, wanted) in cases {
-        assert_eq!(evaluate(Some(&policy), &pod(text)), wanted, "{text}");
+    for (text, expected) in cases {
+        assert_eq!(evaluate(Some(&policy), &pod(text)), expected, "{text}");
     }
     let mut disrupted = (*pod("a!x42")).clone();
     disrupted.status.conditions.push(
@@ -250,7 +253,7 @@ fn first_matching_pod_failure_rule_applies() {
         }
         .into(),
     );
-    assert_eq!(evaluate(Some(&policy), &disrupted), Verdict::Ignore);
+    assert_eq!(evaluate(Some(&policy), &disrupted), FailureDecision::Ignore);
     let job = job(
         json!({"completions": 2, "parallelism": 2, "backoffLimit": 0, "podFailurePolicy": rules}),
         json!({}),
@@ -258,9 +261,11 @@ fn first_matching_pod_failure_rule_applies() {
     let failed = decide(&job, "a!x42 b");
     assert_eq!(show(&failed), "+ -b ~ =a,b PodFailurePolicy");
     assert_eq!(failed.status.conditions[0].r#type, "FailureTarget");
-    assert_eq!(failed.end.unwrap().message, words);
-    let ignored = plan(&job, &[Arc::new(disrupted)], Failures::default(), at(60));
-    assert!(ignored.end.is_none() && ignored.status.uncounted_terminated_pods.failed.is_empty());
+    assert_eq!(failed.outcome.unwrap().message, message);
+    let ignored = plan(&job, &[Arc::new(disrupted)], BackoffState::default(), at(60));
+    assert!(
+        ignored.outcome.is_none() && ignored.status.uncounted_terminated_pods.failed.is_empty()
+    );
 }
 
 #[test]
@@ -286,56 +291,56 @@ fn success_policy_completes_job_early() {
         (json!([{"succeededIndexes": "2-4"}]), None),
         (json!([{"succeededCount": 3}]), None),
     ];
-    for (rules, wanted) in cases {
-        let found = decide(&job(with(rules.clone()), json!({})), "a@0+ b@1+ c@2 d@3 e@4");
-        assert_eq!(found.end.map(|end| end.message).as_deref(), wanted, "{rules}");
+    for (rules, expected) in cases {
+        let actual = decide(&job(with(rules.clone()), json!({})), "a@0+ b@1+ c@2 d@3 e@4");
+        assert_eq!(actual.outcome.map(|outcome| outcome.message).as_deref(), expected, "{rules}");
     }
 }
 
 #[test]
 fn pods_are_counted_once_and_job_finishes_after_all_are_counted() {
     let job = job(json!({"completions": 1, "parallelism": 1}), json!({}));
-    let found = decide(&job, "a+");
-    let mut status = found.status.clone();
+    let actual = decide(&job, "a+");
+    let mut status = actual.status.clone();
     assert_eq!(
         (status.succeeded, &status.uncounted_terminated_pods.succeeded),
         (0, &vec!["a".to_owned()])
     );
     assert!(
-        !finish(&mut status, &found, at(61)),
+        !finish(&mut status, &actual, at(61)),
         "the Job must not finish while a pod is uncounted"
     );
-    settle(&mut status, |_| false);
+    count_untracked_pods(&mut status, |_| false);
     assert_eq!(status.succeeded, 1);
-    let mut ending = status.clone();
-    ending.terminating = Some(1);
+    let mut terminating = status.clone();
+    terminating.terminating = Some(1);
     assert!(
-        !finish(&mut ending, &found, at(61)),
+        !finish(&mut terminating, &actual, at(61)),
         "the Job must not finish while a pod is terminating"
     );
-    assert!(finish(&mut status, &found, at(61)));
-    let kinds: Vec<_> =
+    assert!(finish(&mut status, &actual, at(61)));
+    let types: Vec<_> =
         status.conditions.iter().map(|condition| condition.r#type.as_str()).collect();
     assert_eq!(
-        (kinds, status.completion_time),
+        (types, status.completion_time),
         (vec!["SuccessCriteriaMet", "Complete"], Some(at(61)))
     );
-    let again = Job { status: JobStatus { conditions: vec![], ..status }, ..job };
-    assert_eq!(decide(&again, "a+.").status.succeeded, 1, "a pod must not be counted twice");
+    let resynced = Job { status: JobStatus { conditions: vec![], ..status }, ..job };
+    assert_eq!(decide(&resynced, "a+.").status.succeeded, 1, "a pod must not be counted twice");
 }
 
 #[test]
 fn large_job_does_not_finish_until_all_pods_are_counted() {
     let job = job(json!({"completions": 600, "parallelism": 600}), json!({}));
-    let names: Vec<_> = (0..600).map(|number| format!("p{number}+")).collect();
+    let names: Vec<_> = (0..600).map(|index| format!("p{index}+")).collect();
     let first = decide(&job, &names.join(" "));
     let mut status = first.status.clone();
-    settle(&mut status, |_| false);
+    count_untracked_pods(&mut status, |_| false);
     assert_eq!((first.release.len(), status.succeeded), (500, 500));
     assert!(!finish(&mut status, &first, at(61)), "100 pods are still uncounted");
     let last = decide(&Job { status, ..job }, &names[500..].join(" "));
     let mut status = last.status.clone();
-    settle(&mut status, |_| false);
+    count_untracked_pods(&mut status, |_| false);
     assert!(finish(&mut status, &last, at(62)));
     assert_eq!(status.succeeded, 600);
 }
@@ -346,7 +351,7 @@ fn indexed_job_counts_at_most_500_pods_per_sync() {
         json!({"completions": 600, "parallelism": 600, "completionMode": "Indexed"}),
         json!({}),
     );
-    let names: Vec<_> = (0..600).map(|number| format!("p{number}@{number}+")).collect();
+    let names: Vec<_> = (0..600).map(|index| format!("p{index}@{index}+")).collect();
     let first = decide(&job, &names.join(" "));
     let mut status = first.status.clone();
     assert_eq!((first.release.len(), status.completed_indexes.as_str()), (500, "0-499"));
@@ -357,28 +362,28 @@ fn indexed_job_counts_at_most_500_pods_per_sync() {
 
 #[test]
 fn suspension_sets_condition_and_resets_start_time() {
-    let resting = job(
+    let suspended = job(
         json!({"suspend": true, "completions": 1}),
         json!({"startTime": "2026-01-01T00:00:00Z"}),
     );
-    let rests = decide(&resting, "");
+    let suspension = decide(&suspended, "");
     assert_eq!(
         (
-            rests.suspension_change,
-            rests.status.start_time,
-            rests.status.conditions[0].reason.as_str()
+            suspension.suspension_change,
+            suspension.status.start_time,
+            suspension.status.conditions[0].reason.as_str()
         ),
         (Some(true), None, "JobSuspended")
     );
-    let mut woken = resting;
-    woken.status = rests.status;
-    woken.spec.suspend = false;
-    let wakes = decide(&woken, "");
+    let mut resumed = suspended;
+    resumed.status = suspension.status;
+    resumed.spec.suspend = false;
+    let resumption = decide(&resumed, "");
     assert_eq!(
         (
-            wakes.suspension_change,
-            wakes.status.start_time,
-            wakes.status.conditions[0].status.as_str()
+            resumption.suspension_change,
+            resumption.status.start_time,
+            resumption.status.conditions[0].status.as_str()
         ),
         (Some(false), Some(at(60)), "False")
     );
@@ -388,13 +393,13 @@ fn suspension_sets_condition_and_resets_start_time() {
 fn backoff_doubles_and_resets_on_success() {
     let first = pod("a!");
     let second = pod("b!");
-    let done = pod("c+");
-    let failures = Failures::default().after(&[], &[&first]);
-    assert_eq!(failures.wait(at(4)), Some(Duration::from_secs(6)));
-    assert_eq!(failures.wait(at(11)), None);
-    let failures = failures.after(&[], &[&second]);
-    assert_eq!(failures.wait(at(4)), Some(Duration::from_secs(16)));
-    assert_eq!(failures.after(&[&done], &[]).wait(at(4)), None);
+    let succeeded = pod("c+");
+    let failures = BackoffState::default().updated(&[], &[&first]);
+    assert_eq!(failures.remaining(at(4)), Some(Duration::from_secs(6)));
+    assert_eq!(failures.remaining(at(11)), None);
+    let failures = failures.updated(&[], &[&second]);
+    assert_eq!(failures.remaining(at(4)), Some(Duration::from_secs(16)));
+    assert_eq!(failures.updated(&[&succeeded], &[]).remaining(at(4)), None);
     let job = job(json!({"completions": 1}), json!({}));
     let waiting = plan(&job, &[], failures, at(4));
     assert_eq!((waiting.create.len(), waiting.requeue_after), (0, Some(Duration::from_secs(16))));
@@ -411,7 +416,7 @@ fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
         json!({}),
     );
     let owner = Owner { key: JOBS, meta: &job.metadata };
-    let made = body(
+    let created = build_pod(
         &job,
         owner,
         NewPod {
@@ -420,17 +425,17 @@ fn indexed_pod_gets_index_in_metadata_hostname_and_env() {
         },
     );
     assert_eq!(
-        (&made["metadata"]["generateName"], &made["spec"]["hostname"]),
+        (&created["metadata"]["generateName"], &created["spec"]["hostname"]),
         (&json!("job-1-"), &json!("job-1"))
     );
     assert_eq!(
-        made["metadata"]["annotations"],
+        created["metadata"]["annotations"],
         json!({COMPLETION_INDEX: "1", backoff::INDEX_FAILURES: "2"})
     );
-    assert_eq!(made["metadata"]["labels"][COMPLETION_INDEX], "1");
-    assert_eq!(made["spec"]["containers"][0]["env"][0]["name"], "JOB_COMPLETION_INDEX");
-    assert_eq!(made["spec"]["containers"][1]["env"].as_array().unwrap().len(), 2);
-    assert_eq!(made["metadata"]["finalizers"], json!([TRACKING]));
+    assert_eq!(created["metadata"]["labels"][COMPLETION_INDEX], "1");
+    assert_eq!(created["spec"]["containers"][0]["env"][0]["name"], "JOB_COMPLETION_INDEX");
+    assert_eq!(created["spec"]["containers"][1]["env"].as_array().unwrap().len(), 2);
+    assert_eq!(created["metadata"]["finalizers"], json!([TRACKING_FINALIZER]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -463,7 +468,7 @@ async fn metrics_count_jobs_and_pods() {
             "name": format!("{job}-1"),
             "namespace": "n",
             "labels": {"job": job},
-            "finalizers": [super::TRACKING],
+            "finalizers": [super::TRACKING_FINALIZER],
             "annotations": {super::COMPLETION_INDEX: "0"},
             "ownerReferences": [owner],
         });
@@ -489,5 +494,5 @@ async fn metrics_count_jobs_and_pods() {
         "job_controller_job_sync_duration_seconds_count{action=\"pods_created\",\
          completion_mode=\"Indexed\",result=\"success\"} 1",
     ];
-    testing::work_until_counted(&[super::start], objects, &lines).await;
+    testing::run_until_metrics_match(&[super::start], objects, &lines).await;
 }

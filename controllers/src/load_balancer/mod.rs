@@ -20,7 +20,7 @@ use kontiki_routes::LOAD_BALANCER_CONDITION;
 use serde_json::{Value, json};
 
 pub use self::objects::{Ingress, Node, Port, PortStatus, Service, Shard};
-use crate::model::{ConditionStatus, second};
+use crate::model::{ConditionStatus, truncate_to_seconds};
 
 /// The reason of the condition and of the event of a Service that does not get a port.
 pub const PORT_IN_USE: &str = "PortInUse";
@@ -71,8 +71,11 @@ impl Outcome {
     pub fn status(&self, now: Timestamp) -> Value {
         let condition = |status: &str, reason: &str| {
             json!({
-                "type": LOAD_BALANCER_CONDITION, "status": status, "reason": reason,
-                "message": self.warning().unwrap_or(SERVED), "lastTransitionTime": second(now),
+                "type": LOAD_BALANCER_CONDITION,
+                "status": status,
+                "reason": reason,
+                "message": self.warning().unwrap_or(SERVED),
+                "lastTransitionTime": truncate_to_seconds(now),
             })
         };
         let (ingress, condition) = match self {

@@ -185,7 +185,9 @@ impl From<NodeFields> for Node {
                 .flat_map(|entry| entry.address.parse())
         };
         Self {
-            is_ready: is_true("Ready") && !is_true(failover::CONDITION) && !metadata.is_deleted(),
+            is_ready: is_true("Ready")
+                && !is_true(failover::CONDITION)
+                && !metadata.is_terminating(),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
             addresses: all()
                 .find(IpAddr::is_ipv4)

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::{open_enum, second};
+use super::{open_enum, truncate_to_seconds};
 
 open_enum! {
     ConditionStatus { True, False, Unknown }
@@ -54,7 +54,7 @@ impl Condition {
         match conditions.iter_mut().find(|condition| condition.r#type == type_) {
             Some(existing) => {
                 if existing.status != status {
-                    existing.last_transition_time = Some(second(now));
+                    existing.last_transition_time = Some(truncate_to_seconds(now));
                 }
                 existing.status = status;
                 reason.clone_into(&mut existing.reason);
@@ -65,7 +65,7 @@ impl Condition {
                 status,
                 reason: reason.to_owned(),
                 message,
-                last_transition_time: Some(second(now)),
+                last_transition_time: Some(truncate_to_seconds(now)),
                 ..Self::default()
             }),
         }

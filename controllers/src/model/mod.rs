@@ -70,7 +70,7 @@ pub struct Meta {
     #[serde(deserialize_with = "annotations")]
     pub annotations: Shared<Labels>,
     pub finalizers: Vec<String>,
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "shared_list")]
     pub owner_references: Shared<Vec<OwnerReference>>,
 }
 
@@ -82,24 +82,24 @@ fn annotations<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Shared<Labe
 
 /// Decodes a list without spare capacity. A growing `Vec` allocates at least four items, and most
 /// lists in a pod have one.
-fn exact<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn exact_capacity<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
-    let mut grown = Vec::<T>::deserialize(deserializer)?;
+    let mut items = Vec::<T>::deserialize(deserializer)?;
     // `shrink_to_fit` does not help: the allocator keeps a block that stays at least half full.
-    let mut exact = Vec::with_capacity(grown.len());
-    exact.append(&mut grown);
+    let mut exact = Vec::with_capacity(items.len());
+    exact.append(&mut items);
     Ok(exact)
 }
 
-fn shared<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn shared_list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Shared<Vec<T>>, D::Error> {
-    exact::<D, T>(deserializer).map(Shared::from)
+    exact_capacity::<D, T>(deserializer).map(Shared::from)
 }
 
 /// Truncates to whole seconds, the precision of API timestamps.
-pub fn second(now: Timestamp) -> Timestamp {
+pub fn truncate_to_seconds(now: Timestamp) -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
@@ -124,13 +124,13 @@ macro_rules! objects {
 }
 pub(crate) use objects;
 
-objects!(Bare, Workload);
+objects!(PartialObjectMetadata, Workload);
 
 impl Meta {
     /// A copy without labels and annotations.
-    pub fn identity(&self) -> Self {
-        static NONE: LazyLock<Shared<Labels>> = LazyLock::new(Shared::default);
-        Self { labels: NONE.clone(), annotations: NONE.clone(), ..self.clone() }
+    pub fn without_labels_and_annotations(&self) -> Self {
+        static EMPTY: LazyLock<Shared<Labels>> = LazyLock::new(Shared::default);
+        Self { labels: EMPTY.clone(), annotations: EMPTY.clone(), ..self.clone() }
     }
 
     /// The object's cache key: its namespace and name.
@@ -144,7 +144,7 @@ impl Meta {
     }
 
     /// Whether deletion has been requested.
-    pub fn is_deleted(&self) -> bool {
+    pub fn is_terminating(&self) -> bool {
         self.deletion_timestamp.is_some()
     }
 
@@ -171,6 +171,6 @@ impl Meta {
 /// An object of which only the metadata is decoded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Bare {
+pub struct PartialObjectMetadata {
     pub metadata: Meta,
 }

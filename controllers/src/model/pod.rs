@@ -11,7 +11,9 @@ use kontiki_client::{
 use parking_lot::Mutex;
 use serde::Deserialize;
 
-use super::{Condition, ConditionStatus, Meta, Object, Operator, condition_type, exact, shared};
+use super::{
+    Condition, ConditionStatus, Meta, Object, Operator, condition_type, exact_capacity, shared_list,
+};
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -29,14 +31,14 @@ pub struct PodSpec {
     /// The headless Service that provides the pod's DNS subdomain.
     pub subdomain: String,
     pub restart_policy: RestartPolicy,
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "shared_list")]
     pub containers: Shared<Vec<Container>>,
     /// Includes sidecars.
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "shared_list")]
     pub init_containers: Shared<Vec<Container>>,
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "shared_list")]
     pub tolerations: Shared<Vec<Toleration>>,
-    #[serde(deserialize_with = "shared")]
+    #[serde(deserialize_with = "shared_list")]
     pub volumes: Shared<Vec<Volume>>,
     /// Pod-level resources.
     pub resources: Resources,
@@ -55,18 +57,18 @@ struct Affinity {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct NodeAffinity {
-    required_during_scheduling_ignored_during_execution: Option<Terms>,
+    required_during_scheduling_ignored_during_execution: Option<NodeSelector>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Terms {
-    node_selector_terms: Vec<Term>,
+struct NodeSelector {
+    node_selector_terms: Vec<NodeSelectorTerm>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Term {
+struct NodeSelectorTerm {
     match_fields: Vec<super::selector::Requirement>,
 }
 
@@ -74,7 +76,7 @@ struct Term {
 #[serde(default, rename_all = "camelCase")]
 pub struct Container {
     pub name: String,
-    #[serde(deserialize_with = "exact")]
+    #[serde(deserialize_with = "exact_capacity")]
     pub ports: Vec<ContainerPort>,
     pub restart_policy: RestartPolicy,
     pub resources: Resources,
@@ -122,7 +124,7 @@ pub struct ContainerPort {
 pub struct Volume {
     /// The token volume's name may lack its random suffix.
     pub name: String,
-    pub persistent_volume_claim: Option<ClaimSource>,
+    pub persistent_volume_claim: Option<PersistentVolumeClaimSource>,
     pub ephemeral: Option<EphemeralSource>,
 }
 
@@ -139,7 +141,7 @@ pub struct PodResourceClaim {
 /// A volume's reference to a PVC.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct ClaimSource {
+pub struct PersistentVolumeClaimSource {
     pub claim_name: String,
 }
 
@@ -155,15 +157,15 @@ pub struct EphemeralSource {
 pub struct PodStatus {
     pub phase: PodPhase,
     pub reason: String,
-    #[serde(deserialize_with = "exact")]
+    #[serde(deserialize_with = "exact_capacity")]
     pub conditions: Vec<Shared<Condition>>,
-    #[serde(rename = "podIPs", deserialize_with = "exact")]
+    #[serde(rename = "podIPs", deserialize_with = "exact_capacity")]
     pub pod_ips: Vec<PodIp>,
     /// When the kubelet accepted the pod.
     pub start_time: Option<Timestamp>,
-    #[serde(deserialize_with = "exact")]
+    #[serde(deserialize_with = "exact_capacity")]
     pub container_statuses: Vec<ContainerStatus>,
-    #[serde(deserialize_with = "exact")]
+    #[serde(deserialize_with = "exact_capacity")]
     pub init_container_statuses: Vec<ContainerStatus>,
     /// The ResourceClaims generated from templates, keyed by their names in `spec.resourceClaims`.
     pub resource_claim_statuses: Vec<PodResourceClaim>,
@@ -244,16 +246,16 @@ pub struct Waiting {
 struct RecentConditions(Mutex<VecDeque<Shared<Condition>>>);
 
 impl RecentConditions {
-    const COUNT_MAX: usize = 24;
+    const CAPACITY: usize = 24;
 
     fn share(&self, conditions: &mut [Shared<Condition>]) {
         let mut recent = self.0.lock();
         for condition in conditions {
-            match recent.iter().find(|known| *known == condition) {
-                Some(known) => condition.clone_from(known),
+            match recent.iter().find(|cached| *cached == condition) {
+                Some(cached) => condition.clone_from(cached),
                 None => recent.push_front(condition.clone()),
             }
-            recent.truncate(Self::COUNT_MAX);
+            recent.truncate(Self::CAPACITY);
         }
     }
 }
@@ -267,12 +269,12 @@ impl Object for Pod {
         let mut metadata = match update.unchanged(SectionName::Metadata) {
             Some(previous) => previous.metadata.clone(),
             None => {
-                let own: Meta = update.decode(SectionName::Metadata)?;
+                let decoded: Meta = update.decode(SectionName::Metadata)?;
                 let (labels, annotations, owner_references) = update.share(
                     SectionName::Metadata,
-                    (own.labels, own.annotations, own.owner_references),
+                    (decoded.labels, decoded.annotations, decoded.owner_references),
                 )?;
-                Meta { labels, annotations, owner_references, ..own }
+                Meta { labels, annotations, owner_references, ..decoded }
             }
         };
         metadata.resource_version = update.object.resource_version().to_string();
@@ -308,8 +310,8 @@ impl Pod {
     }
 
     /// The condition of the given type.
-    pub fn condition(&self, kind: &str) -> Option<&Condition> {
-        self.conditions().find(|condition| condition.r#type == kind)
+    pub fn condition(&self, type_: &str) -> Option<&Condition> {
+        self.conditions().find(|condition| condition.r#type == type_)
     }
 
     /// When the pod became ready; `None` if it is not ready.
@@ -324,13 +326,13 @@ impl Pod {
     }
 
     /// Whether the pod is in a terminal phase.
-    pub fn has_ended(&self) -> bool {
+    pub fn is_terminal(&self) -> bool {
         matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 
     /// Whether the pod counts as a replica: it is neither in a terminal phase nor terminating.
     pub fn is_active(&self) -> bool {
-        !self.has_ended() && !self.metadata.is_deleted()
+        !self.is_terminal() && !self.metadata.is_terminating()
     }
 
     /// Whether the pod has been ready for at least `min_ready_seconds`.
@@ -341,8 +343,8 @@ impl Pod {
 
     /// Seconds until a ready pod becomes available; `None` if it is not ready or already available.
     pub fn available_in(&self, min_ready_seconds: i64, now: Timestamp) -> Option<u64> {
-        let left = self.ready_since()?.as_second() + min_ready_seconds - now.as_second();
-        u64::try_from(left).ok().filter(|left| *left > 0)
+        let remaining = self.ready_since()?.as_second() + min_ready_seconds - now.as_second();
+        u64::try_from(remaining).ok().filter(|remaining| *remaining > 0)
     }
 
     /// The node that the pod is bound to or, for an unscheduled DaemonSet pod, the node named by
@@ -369,7 +371,7 @@ impl Pod {
     }
 
     /// The PVCs that the pod uses, including the PVCs generated for its ephemeral volumes.
-    pub fn claims(&self) -> impl Iterator<Item = ObjectKey> {
+    pub fn pvc_keys(&self) -> impl Iterator<Item = ObjectKey> {
         let name = |volume: &Volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
             (Some(claim), _) => Some(claim.claim_name.clone()),
             (None, Some(_)) => Some(format!("{}-{}", self.metadata.name, volume.name)),
@@ -384,11 +386,15 @@ impl Pod {
 
     /// The ResourceClaims that the pod uses, including the claim for extended resources. Omits
     /// claims that are not generated yet.
-    pub fn device_claims(&self) -> impl Iterator<Item = ObjectKey> {
-        let made = &self.status.resource_claim_statuses;
-        let own = |claim: &PodResourceClaim| match &claim.resource_claim_name {
+    pub fn resource_claim_keys(&self) -> impl Iterator<Item = ObjectKey> {
+        let generated = &self.status.resource_claim_statuses;
+        let claim_name = |claim: &PodResourceClaim| match &claim.resource_claim_name {
             Some(name) => Some(name.clone()),
-            None => made.iter().find(|made| made.name == claim.name)?.resource_claim_name.clone(),
+            None => generated
+                .iter()
+                .find(|generated| generated.name == claim.name)?
+                .resource_claim_name
+                .clone(),
         };
         let extended = self
             .status
@@ -398,7 +404,7 @@ impl Pod {
         self.spec
             .resource_claims
             .iter()
-            .filter_map(own)
+            .filter_map(claim_name)
             .chain(extended)
             .map(|name| ObjectKey::new(self.metadata.namespace.clone(), name))
     }
@@ -406,32 +412,34 @@ impl Pod {
     /// When the last container terminated. Falls back to when the pod became unready, then to when
     /// its deletion was requested, then to its creation time.
     pub fn finished_at(&self) -> Timestamp {
-        let beside = self.spec.init_containers.iter().filter(|container| container.is_sidecar());
-        let beside: Vec<_> = beside.map(|container| &container.name).collect();
+        let sidecars = self.spec.init_containers.iter().filter(|container| container.is_sidecar());
+        let sidecars: Vec<_> = sidecars.map(|container| &container.name).collect();
         let init = self
             .status
             .init_container_statuses
             .iter()
-            .filter(|status| beside.contains(&&status.name));
-        let ends = self.status.container_statuses.iter().chain(init).map(|status| {
-            let ended = status.state.terminated.as_ref();
-            ended.and_then(|ended| ended.finished_at)
+            .filter(|status| sidecars.contains(&&status.name));
+        let finish_times = self.status.container_statuses.iter().chain(init).map(|status| {
+            let terminated = status.state.terminated.as_ref();
+            terminated.and_then(|terminated| terminated.finished_at)
         });
-        let latest = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max());
-        let unready = || {
+        let latest = finish_times
+            .collect::<Option<Vec<_>>>()
+            .and_then(|finish_times| finish_times.into_iter().max());
+        let unready_at = || {
             let ready = self
                 .condition(condition_type::READY)
                 .filter(|ready| ready.status == ConditionStatus::False)?;
             ready.last_transition_time
         };
-        let deleted = || {
+        let deleted_at = || {
             let grace =
                 SignedDuration::from_secs(self.metadata.deletion_grace_period_seconds.unwrap_or(0));
             self.metadata.deletion_timestamp.and_then(|at| at.checked_sub(grace).ok())
         };
         latest
-            .or_else(unready)
-            .or_else(deleted)
+            .or_else(unready_at)
+            .or_else(deleted_at)
             .or(self.metadata.creation_timestamp)
             .unwrap_or_default()
     }

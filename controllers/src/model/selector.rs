@@ -30,13 +30,13 @@ open_enum! {
 
 impl Requirement {
     /// Whether a label's value (`None` if absent) satisfies the requirement.
-    pub fn holds(&self, found: Option<&str>) -> bool {
-        let within = || self.values.iter().any(|value| found == Some(value));
+    pub fn matches(&self, label: Option<&str>) -> bool {
+        let is_listed = || self.values.iter().any(|value| label == Some(value));
         match self.operator {
-            Operator::In => within(),
-            Operator::NotIn => !within(),
-            Operator::Exists => found.is_some(),
-            Operator::DoesNotExist => found.is_none(),
+            Operator::In => is_listed(),
+            Operator::NotIn => !is_listed(),
+            Operator::Exists => label.is_some(),
+            Operator::DoesNotExist => label.is_none(),
             Operator::Other(_) => false,
         }
     }
@@ -47,7 +47,7 @@ impl Selector {
     pub fn matches(&self, labels: &Labels) -> bool {
         self.match_labels.iter().all(|(key, value)| labels.get(key) == Some(value))
             && self.match_expressions.iter().all(|requirement| {
-                requirement.holds(labels.get(&requirement.key).map(String::as_str))
+                requirement.matches(labels.get(&requirement.key).map(String::as_str))
             })
     }
 
@@ -86,11 +86,11 @@ mod tests {
             (json!({"matchExpressions": [{"key": "tier", "operator": "Exists"}]}), false),
             (json!({}), true),
         ];
-        for (selector, wanted) in cases {
+        for (selector, expected) in cases {
             let parsed: Selector = serde_json::from_value::<Value>(selector.clone())
                 .and_then(serde_json::from_value)
                 .unwrap();
-            assert_eq!(parsed.matches(&labels), wanted, "{selector}");
+            assert_eq!(parsed.matches(&labels), expected, "{selector}");
         }
     }
 }

@@ -34,9 +34,12 @@ use self::{
 };
 use crate::{
     context::context,
-    model::{Condition, ConditionStatus, Meta, Pod, condition_type, objects, or_default, second},
+    model::{
+        Condition, ConditionStatus, Meta, Pod, condition_type, objects, or_default,
+        truncate_to_seconds,
+    },
     pod_control::reference,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads nodes, leases, pods);
@@ -44,7 +47,7 @@ context!(Context reads nodes, leases, pods);
 /// Resync period of a node.
 const RESYNC_PERIOD: Duration = Duration::from_secs(5);
 /// Requeue delay after a write.
-const SOON: Duration = Duration::from_millis(50);
+const REQUEUE_AFTER_WRITE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -118,17 +121,17 @@ pub struct Allocatable {
 
 impl Node {
     /// The condition of the given type.
-    pub fn condition(&self, kind: &str) -> Option<&Condition> {
-        self.status.conditions.iter().find(|condition| condition.r#type == kind)
+    pub fn condition(&self, type_: &str) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == type_)
     }
 
     /// The first address of the given type, such as `InternalIP`.
-    pub fn address(&self, kind: &str) -> Option<&str> {
+    pub fn address(&self, type_: &str) -> Option<&str> {
         self.status
             .addresses
             .iter()
-            .find(|address| address.r#type == kind)
-            .map(|found| found.address.as_str())
+            .find(|address| address.r#type == type_)
+            .map(|entry| entry.address.as_str())
     }
 
     /// The node's internal IP and kubelet port.
@@ -182,10 +185,10 @@ struct State {
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("node_lifecycle");
     run::enqueue_changed(&context.nodes, &queue);
-    let add = Arc::clone(&queue);
-    context
-        .leases
-        .on_version(move |lease| add.add(ObjectKey::new("", lease.metadata.name.clone())));
+    let handler_queue = Arc::clone(&queue);
+    context.leases.on_old_and_new(move |lease| {
+        handler_queue.add(ObjectKey::new("", lease.metadata.name.clone()))
+    });
     let context = Arc::clone(context);
     let state = Arc::new(State::default());
     Box::pin(async move {
@@ -196,14 +199,14 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     })
 }
 
-async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> ReconcileResult {
     let Some(node) = context.nodes.get("", &key.name) else {
-        let known = state.nodes.lock().remove(&key.name);
-        if let Some(known) = known {
+        let previous = state.nodes.lock().remove(&key.name);
+        if let Some(previous) = previous {
             record_event(
                 &context,
                 &key.name,
-                known.uid,
+                previous.uid,
                 "RemovingNode",
                 &format!("Removing Node {} from Controller", key.name),
             );
@@ -211,14 +214,18 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         return Ok(None);
     };
     let now = Timestamp::now();
-    let tick = Instant::now();
+    let instant = Instant::now();
     let lease = context.leases.get("kube-node-lease", &key.name);
     let (heartbeat, is_new) = {
         let mut nodes = state.nodes.lock();
         let before = nodes.remove(&key.name);
         let is_new = before.is_none();
-        let heartbeat =
-            Heartbeat::after(before.map(|known| known.heartbeat), &node, lease.as_deref(), tick);
+        let heartbeat = Heartbeat::observe(
+            before.map(|previous| previous.heartbeat),
+            &node,
+            lease.as_deref(),
+            instant,
+        );
         nodes.insert(
             key.name.clone(),
             NodeState { uid: node.metadata.uid.clone(), heartbeat: heartbeat.clone() },
@@ -226,12 +233,15 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         (heartbeat, is_new)
     };
     if is_new {
-        let words = format!("Registered Node {} in Controller", key.name);
-        record_event(&context, &key.name, node.metadata.uid.clone(), "RegisteredNode", &words);
+        let message = format!("Registered Node {} in Controller", key.name);
+        record_event(&context, &key.name, node.metadata.uid.clone(), "RegisteredNode", &message);
     }
-    let grace_left = heartbeat.grace_left(context.options.node_monitor_grace_period, tick);
+    let grace_remaining =
+        heartbeat.grace_remaining(context.options.node_monitor_grace_period, instant);
     let client = context.client();
-    if let Some(conditions) = grace_left.is_none().then(|| health::unknown(&node, now)).flatten() {
+    if let Some(conditions) =
+        grace_remaining.is_none().then(|| health::unknown_conditions(&node, now)).flatten()
+    {
         let version = &node.metadata.resource_version;
         let patch = json!({
             "metadata": { "resourceVersion": version },
@@ -245,7 +255,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
             "NodeNotReady",
             message,
         );
-        return Ok(Some(SOON));
+        return Ok(Some(REQUEUE_AFTER_WRITE));
     }
     // A node without a Ready condition must not use up the eviction rate limit.
     let unready = node
@@ -255,31 +265,33 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
     let eviction = if unready {
         state.limiter.lock().eviction(rates, &node, || context.nodes.list(), now)
     } else {
-        Eviction::Ends
+        Eviction::Stop
     };
-    if let Some(taints) = health::taints(&node, eviction, now) {
+    if let Some(taints) = health::desired_taints(&node, eviction, now) {
         let version = &node.metadata.resource_version;
         let patch =
             json!({ "metadata": { "resourceVersion": version }, "spec": { "taints": taints } });
         client.patch::<()>(NODES, "", &key.name, None, Patch::Merge(patch)).await?;
-        if eviction == Eviction::Begins {
+        if eviction == Eviction::Start {
             crate::metrics::node_evicted(zones::zone(&node));
         }
-        return Ok(Some(SOON));
+        return Ok(Some(REQUEUE_AFTER_WRITE));
     }
     if node
         .condition(condition_type::READY)
         .is_some_and(|ready| ready.status == ConditionStatus::Unknown)
     {
         for pod in context.pods.on_node(&key.name).iter().filter(|pod| pod.is_ready()) {
-            not_ready(&context, pod, now).await?;
+            mark_pod_not_ready(&context, pod, now).await?;
         }
     }
-    Ok(Some(grace_left.map_or(RESYNC_PERIOD, |grace_left| grace_left.min(RESYNC_PERIOD))))
+    Ok(Some(
+        grace_remaining.map_or(RESYNC_PERIOD, |grace_remaining| grace_remaining.min(RESYNC_PERIOD)),
+    ))
 }
 
 /// Records an event for a node's registration or removal.
-fn record_event(context: &Context, name: &str, uid: String, reason: &str, words: &str) {
+fn record_event(context: &Context, name: &str, uid: String, reason: &str, message: &str) {
     let node = ObjectReference {
         api_version: NODES.api_version(),
         kind: NODES.kind.to_owned(),
@@ -291,18 +303,18 @@ fn record_event(context: &Context, name: &str, uid: String, reason: &str, words:
         &node,
         EventType::Normal,
         reason,
-        format!("Node {name} event: {words}"),
+        format!("Node {name} event: {message}"),
     );
 }
 
 /// Marks a pod on an unreachable node as not ready, which removes it from its Services.
-async fn not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), Error> {
+async fn mark_pod_not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Result<(), Error> {
     let mut conditions = pod.status.conditions.clone();
     for condition in
         conditions.iter_mut().filter(|condition| condition.r#type == condition_type::READY)
     {
         condition.status = ConditionStatus::False;
-        condition.last_transition_time = Some(second(now));
+        condition.last_transition_time = Some(truncate_to_seconds(now));
     }
     let meta = &pod.metadata;
     let patch = json!({
@@ -354,18 +366,18 @@ mod tests {
                 "status": status,
             })
         };
-        let given_up = json!([{"key": health::UNREACHABLE, "effect": "NoExecute"}]);
-        let is_spared = |node: &Value| {
+        let evicting = json!([{"key": health::UNREACHABLE, "effect": "NoExecute"}]);
+        let is_untainted = |node: &Value| {
             node["spec"]["taints"]
                 .as_array()
                 .is_some_and(|taints| taints.iter().all(|taint| taint["effect"] == "NoSchedule"))
         };
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
-            [node("a", given_up), node("b", json!([]))],
+            [node("a", evicting), node("b", json!([]))],
             [],
             ("v1/nodes", "/a"),
-            is_spared,
+            is_untainted,
         )
         .await;
     }

@@ -20,6 +20,7 @@ use crate::model::{ConditionStatus, condition_type};
 
 /// Node eviction rate limits, named after kube-controller-manager's flags.
 #[derive(Clone, Copy, Debug, PartialEq)]
+#[deprecated(note = "Rates=>EvictionRates")]
 pub struct Rates {
     /// Nodes per second in a healthy zone; 0 disables eviction.
     pub node_eviction_rate: f64,
@@ -43,16 +44,16 @@ impl Default for Rates {
 }
 
 /// Minimum interval between node evictions; `None` if the rate is not positive.
-fn pause(rate: f64) -> Option<SignedDuration> {
+fn interval(rate: f64) -> Option<SignedDuration> {
     Duration::try_from_secs_f64(1.0 / rate)
         .ok()
-        .and_then(|pause| SignedDuration::try_from(pause).ok())
+        .and_then(|interval| SignedDuration::try_from(interval).ok())
 }
 
 /// Label that excludes a node from the calculation of its zone's health.
-const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
+const EXCLUDE_DISRUPTION_LABEL: &str = "node.kubernetes.io/exclude-disruption";
 /// How long node counts are cached.
-const COUNTS_TTL: SignedDuration = SignedDuration::from_secs(1);
+const SNAPSHOT_TTL: SignedDuration = SignedDuration::from_secs(1);
 
 /// A node's region and zone.
 pub fn zone(node: &Node) -> String {
@@ -62,25 +63,25 @@ pub fn zone(node: &Node) -> String {
 
 /// Node counts of a zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Zone {
+struct ZoneCounts {
     nodes: usize,
     unready: usize,
 }
 
-impl Zone {
-    fn is_lost(self) -> bool {
+impl ZoneCounts {
+    fn is_fully_unready(self) -> bool {
         self.unready == self.nodes
     }
 
     /// Minimum interval between node evictions; `None` if eviction is stopped.
     #[allow(clippy::cast_precision_loss)] // Node counts are far below 2^52.
-    fn pace(self, rates: &Rates) -> Option<SignedDuration> {
-        let much = self.unready > 2
+    fn eviction_interval(self, rates: &Rates) -> Option<SignedDuration> {
+        let is_unhealthy = self.unready > 2
             && self.unready as f64 >= self.nodes as f64 * rates.unhealthy_zone_threshold;
-        match (self.is_lost(), much) {
-            (true, _) | (false, false) => pause(rates.node_eviction_rate),
+        match (self.is_fully_unready(), is_unhealthy) {
+            (true, _) | (false, false) => interval(rates.node_eviction_rate),
             (false, true) if self.nodes > rates.large_cluster_size_threshold => {
-                pause(rates.secondary_node_eviction_rate)
+                interval(rates.secondary_node_eviction_rate)
             }
             (false, true) => None,
         }
@@ -89,48 +90,49 @@ impl Zone {
 
 /// A snapshot of node readiness.
 #[derive(Debug, Default)]
-struct Counts {
+struct ReadinessSnapshot {
     at: Timestamp,
     unready: HashSet<String>,
-    zones: HashMap<String, Zone>,
+    zones: HashMap<String, ZoneCounts>,
 }
 
-impl Counts {
-    fn of(nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) -> Self {
-        let mut counts = Self { at: now, ..Self::default() };
+impl ReadinessSnapshot {
+    fn new(nodes: &[Arc<Node>], unresponsive: &HashSet<String>, now: Timestamp) -> Self {
+        let mut snapshot = Self { at: now, ..Self::default() };
         for node in nodes {
-            let is_unready = silent.contains(&node.metadata.name)
+            let is_unready = unresponsive.contains(&node.metadata.name)
                 || node
                     .condition(condition_type::READY)
                     .is_none_or(|ready| ready.status != ConditionStatus::True);
             if is_unready {
-                counts.unready.insert(node.metadata.name.clone());
+                snapshot.unready.insert(node.metadata.name.clone());
             }
-            if !node.metadata.labels.contains_key(EXCLUDED) {
-                let zone = counts.zones.entry(zone(node)).or_default();
+            if !node.metadata.labels.contains_key(EXCLUDE_DISRUPTION_LABEL) {
+                let zone = snapshot.zones.entry(zone(node)).or_default();
                 zone.nodes += 1;
                 zone.unready += usize::from(is_unready);
             }
         }
-        counts
+        snapshot
     }
 
     /// Whether the snapshot is recent and already counts this node as not ready.
-    fn are_fresh_for(&self, node: &Node, now: Timestamp) -> bool {
-        now.duration_since(self.at).abs() < COUNTS_TTL && self.unready.contains(&node.metadata.name)
+    fn is_fresh_for(&self, node: &Node, now: Timestamp) -> bool {
+        now.duration_since(self.at).abs() < SNAPSHOT_TTL
+            && self.unready.contains(&node.metadata.name)
     }
 
     /// Whether no node is ready, which suggests a network failure.
-    fn are_lost(&self) -> bool {
-        !self.zones.is_empty() && self.zones.values().all(|zone| zone.is_lost())
+    fn is_fully_unready(&self) -> bool {
+        !self.zones.is_empty() && self.zones.values().all(|zone| zone.is_fully_unready())
     }
 }
 
 /// Tracks each zone's health and the time of its last node eviction.
 #[derive(Debug, Default)]
 pub struct EvictionLimiter {
-    last: HashMap<String, Timestamp>,
-    counts: Counts,
+    last_eviction: HashMap<String, Timestamp>,
+    snapshot: ReadinessSnapshot,
 }
 
 impl EvictionLimiter {
@@ -140,38 +142,43 @@ impl EvictionLimiter {
         &mut self,
         rates: &Rates,
         node: &Node,
-        all: impl FnOnce() -> Vec<Arc<Node>>,
+        list_nodes: impl FnOnce() -> Vec<Arc<Node>>,
         now: Timestamp,
     ) -> Eviction {
-        if !self.counts.are_fresh_for(node, now) {
-            self.count(&all(), &HashSet::new(), now);
+        if !self.snapshot.is_fresh_for(node, now) {
+            self.recount(&list_nodes(), &HashSet::new(), now);
         }
-        if self.counts.are_lost() {
-            Eviction::Ends
-        } else if !health::has_eviction_taint(node) && self.permit(rates, node, now) {
-            Eviction::Begins
+        if self.snapshot.is_fully_unready() {
+            Eviction::Stop
+        } else if !health::has_eviction_taint(node) && self.try_acquire(rates, node, now) {
+            Eviction::Start
         } else {
-            Eviction::Stays
+            Eviction::Keep
         }
     }
 
-    /// Recomputes the per-zone counts that [`Self::permit`] uses. Nodes named in `silent` count as
-    /// not ready, regardless of their conditions.
-    pub fn count(&mut self, nodes: &[Arc<Node>], silent: &HashSet<String>, now: Timestamp) {
-        self.counts = Counts::of(nodes, silent, now);
+    /// Recomputes the per-zone counts that [`Self::try_acquire`] uses. Nodes named in
+    /// `unresponsive` count as not ready, regardless of their conditions.
+    pub fn recount(&mut self, nodes: &[Arc<Node>], unresponsive: &HashSet<String>, now: Timestamp) {
+        self.snapshot = ReadinessSnapshot::new(nodes, unresponsive, now);
     }
 
     /// Returns whether the rate limit of the node's zone allows an eviction, and records it if so.
-    pub fn permit(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
+    pub fn try_acquire(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
         let name = zone(node);
-        let Some(pace) = self.counts.zones.get(&name).copied().unwrap_or_default().pace(rates)
+        let Some(eviction_interval) =
+            self.snapshot.zones.get(&name).copied().unwrap_or_default().eviction_interval(rates)
         else {
             return false;
         };
-        if self.last.get(&name).is_some_and(|last| now.duration_since(*last) < pace) {
+        if self
+            .last_eviction
+            .get(&name)
+            .is_some_and(|last_eviction| now.duration_since(*last_eviction) < eviction_interval)
+        {
             return false;
         }
-        self.last.insert(name, now);
+        self.last_eviction.insert(name, now);
         true
     }
 }
@@ -184,16 +191,17 @@ mod tests {
     use super::*;
 
     fn nodes(zone: &str, ready: usize, unready: usize) -> Vec<Arc<Node>> {
-        let node = |(number, ready): (usize, &str)| {
+        let node = |(index, ready): (usize, &str)| {
             let meta = json!({
-                "name": format!("{zone}-{number}"),
+                "name": format!("{zone}-{index}"),
                 "labels": {"topology.kubernetes.io/zone": zone},
             });
             let status = json!({"conditions": [{"type": "Ready", "status": ready}]});
             Arc::new(serde_json::from_value(json!({"metadata": meta, "status": status})).unwrap())
         };
-        let all = std::iter::repeat_n("True", ready).chain(std::iter::repeat_n("Unknown", unready));
-        all.enumerate().map(node).collect()
+        let statuses =
+            std::iter::repeat_n("True", ready).chain(std::iter::repeat_n("Unknown", unready));
+        statuses.enumerate().map(node).collect()
     }
 
     fn at(second: i64) -> Timestamp {
@@ -207,59 +215,67 @@ mod tests {
 
     #[test]
     fn eviction_rate_depends_on_zone_health_and_size() {
-        let one = |nodes: &[Arc<Node>]| eviction(&mut EvictionLimiter::default(), nodes, 9);
+        let decide_once = |nodes: &[Arc<Node>]| eviction(&mut EvictionLimiter::default(), nodes, 9);
         let mut limiter = EvictionLimiter::default();
-        let some = nodes("a", 3, 2);
-        let found = [9, 18, 19].map(|second| eviction(&mut limiter, &some, second));
-        assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
+        let partly_unready = nodes("a", 3, 2);
+        let actual = [9, 18, 19].map(|second| eviction(&mut limiter, &partly_unready, second));
+        assert_eq!(actual, [Eviction::Start, Eviction::Keep, Eviction::Start]);
         assert_eq!(
-            one(&nodes("a", 2, 3)),
-            Eviction::Stays,
+            decide_once(&nodes("a", 2, 3)),
+            Eviction::Keep,
             "eviction stops in a small unhealthy zone"
         );
         let large = nodes("a", 20, 40);
         let mut limiter = EvictionLimiter::default();
-        let found = [9, 108, 109].map(|second| eviction(&mut limiter, &large, second));
-        assert_eq!(found, [Eviction::Begins, Eviction::Stays, Eviction::Begins]);
+        let actual = [9, 108, 109].map(|second| eviction(&mut limiter, &large, second));
+        assert_eq!(actual, [Eviction::Start, Eviction::Keep, Eviction::Start]);
         let lost: Vec<_> = nodes("b", 1, 0).into_iter().chain(nodes("a", 0, 3)).collect();
         assert_eq!(
-            one(&lost),
-            Eviction::Begins,
+            decide_once(&lost),
+            Eviction::Start,
             "a fully unready zone is evicted if another zone is healthy"
         );
         let mut excluded = nodes("a", 2, 3);
-        Arc::make_mut(&mut excluded[2]).metadata.labels.insert(EXCLUDED.to_owned(), String::new());
+        Arc::make_mut(&mut excluded[2])
+            .metadata
+            .labels
+            .insert(EXCLUDE_DISRUPTION_LABEL.to_owned(), String::new());
         assert_eq!(
-            one(&excluded),
-            Eviction::Begins,
+            decide_once(&excluded),
+            Eviction::Start,
             "two unready nodes out of four do not make the zone unhealthy"
         );
         let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
-        let nobody = EvictionLimiter::default().eviction(&rates, &some[4], || some.clone(), at(9));
-        assert_eq!(nobody, Eviction::Stays, "a rate of zero disables eviction");
+        let disabled = EvictionLimiter::default().eviction(
+            &rates,
+            &partly_unready[4],
+            || partly_unready.clone(),
+            at(9),
+        );
+        assert_eq!(disabled, Eviction::Keep, "a rate of zero disables eviction");
     }
 
     #[test]
     fn eviction_stops_when_no_node_is_ready() {
         let mut limiter = EvictionLimiter::default();
-        assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Begins);
+        assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Start);
         let both = nodes("a", 0, 2);
         let first = limiter.eviction(&Rates::default(), &both[0], || both.clone(), at(9));
-        assert_eq!(first, Eviction::Ends, "a newly unready node invalidates the cached counts");
-        assert_eq!(eviction(&mut limiter, &both, 10), Eviction::Ends);
+        assert_eq!(first, Eviction::Stop, "a newly unready node invalidates the cached counts");
+        assert_eq!(eviction(&mut limiter, &both, 10), Eviction::Stop);
     }
 
     #[test]
     fn nodes_are_counted_once_a_second() {
-        let some = nodes("a", 3, 2);
+        let partly_unready = nodes("a", 3, 2);
         let mut limiter = EvictionLimiter::default();
         let mut counted = 0;
         for (second, node) in [(9, 3), (9, 4), (9, 3), (10, 4)] {
-            let all = || {
+            let list_nodes = || {
                 counted += 1;
-                some.clone()
+                partly_unready.clone()
             };
-            limiter.eviction(&Rates::default(), &some[node], all, at(second));
+            limiter.eviction(&Rates::default(), &partly_unready[node], list_nodes, at(second));
         }
         assert_eq!(counted, 2);
     }

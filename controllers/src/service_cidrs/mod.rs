@@ -24,7 +24,7 @@ use crate::{
     conditional_write::write_status,
     context::context,
     model::{Condition, ConditionStatus, Meta, conditions, objects},
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads service_cidrs, ip_addresses, services);
@@ -107,7 +107,7 @@ fn is_free(cidr: &ServiceCidr, others: &[Arc<ServiceCidr>], addresses: &[Arc<IpA
         cidr.spec.cidrs.iter().any(|network| contains(network, address))
     };
     let alive = |other: &&Arc<ServiceCidr>| {
-        !other.metadata.is_deleted() && other.metadata.uid != cidr.metadata.uid
+        !other.metadata.is_terminating() && other.metadata.uid != cidr.metadata.uid
     };
     let given = addresses.iter().filter(|address| address.metadata.label(MANAGED_BY) == ALLOCATOR);
     let mut used = given.filter_map(|address| address.metadata.name.parse().ok());
@@ -137,7 +137,7 @@ pub fn start_repair(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     })
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(cidr) = context.service_cidrs.get("", &key.name) else { return Ok(None) };
     let has = cidr.metadata.has_finalizer(FINALIZER);
     let finalizers = |list: Vec<&str>| {

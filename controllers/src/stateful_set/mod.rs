@@ -6,6 +6,8 @@
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/statefulset/>
 
 pub mod claims;
+#[cfg(test)]
+mod controller_tests;
 pub mod plan;
 pub mod status;
 #[cfg(test)]
@@ -31,7 +33,7 @@ use crate::{
     model::{Meta, Pod, Selector, UpdateStrategy, is_zero, objects, or_default},
     pod_control::{self, Owner, from_template},
     revisions::{self, History, REVISION_HASH},
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads stateful_sets, controller_revisions, claims, pods);
@@ -130,8 +132,8 @@ pub struct StatefulSetStatus {
 
 impl StatefulSetSpec {
     /// Whether an ordinal is in the desired range.
-    pub fn has(&self, number: i64) -> bool {
-        (self.ordinals.start..self.ordinals.start + self.replicas).contains(&number)
+    pub fn contains_ordinal(&self, ordinal: i64) -> bool {
+        (self.ordinals.start..self.ordinals.start + self.replicas).contains(&ordinal)
     }
 
     #[must_use]
@@ -146,9 +148,9 @@ objects!(StatefulSet);
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("statefulset");
     run::enqueue_changed(&context.stateful_sets, &queue);
-    let adopting = Arc::clone(context);
+    let orphan_context = Arc::clone(context);
     run::enqueue_owner(&context.pods, &queue, "StatefulSet", move |pod| {
-        let sets = adopting.stateful_sets.in_namespace(&pod.namespace);
+        let sets = orphan_context.stateful_sets.in_namespace(&pod.namespace);
         sets.iter().filter(|set| is_member(set, pod)).map(|set| set.metadata.key()).collect()
     });
     run::controller(context, &queue, "statefulset", cancel, reconcile)
@@ -156,24 +158,25 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 fn is_member(set: &StatefulSet, pod: &Meta) -> bool {
     let selected = set.spec.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels));
-    selected && plan::ordinal(&set.metadata.name, &pod.name).is_some()
+    selected && plan::parse_ordinal(&set.metadata.name, &pod.name).is_some()
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(set) = context.stateful_sets.get(&key.namespace, &key.name) else { return Ok(None) };
     let Some(selector) = &set.spec.selector else { return Ok(None) };
     let meta = &set.metadata;
-    if meta.is_deleted() {
+    if meta.is_terminating() {
         let status = &set.status;
         let names =
             RevisionNames { current: &status.current_revision, update: &status.update_revision };
-        report(&context, &set, names, status.collision_count, false).await?;
+        sync_status(&context, &set, names, status.collision_count, false).await?;
         return Ok(None);
     }
     let owner = Owner { key: STATEFUL_SETS, meta };
-    let claim = pod_control::claim(meta, indexers::near(&context.pods, meta), |pod: &Pod| {
-        is_member(&set, &pod.metadata)
-    });
+    let claim =
+        pod_control::claim(meta, indexers::owned_and_orphaned(&context.pods, meta), |pod: &Pod| {
+            is_member(&set, &pod.metadata)
+        });
     let pods = pod_control::adopt_and_release(&context, owner, PODS, claim, &[]).await?;
     let collisions = set.status.collision_count;
     let history = revisions::sync(
@@ -188,7 +191,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     .await?;
     let Some(history) = history else { return Ok(None) };
     let update = history.update.metadata.name.clone();
-    let current = history.named(&set.status.current_revision);
+    let current = history.find(&set.status.current_revision);
     let current = current.map_or_else(|| update.clone(), |revision| revision.metadata.name.clone());
     let claims = |name: &str| context.claims.get(&key.namespace, name);
     let now = Timestamp::now();
@@ -201,30 +204,35 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         now,
     };
     let plan = plan::plan(&observed);
-    let acted = act(&context, &set, owner, &history, plan.actions).await;
+    let result = apply_actions(&context, &set, owner, &history, plan.actions).await;
     let names = RevisionNames { current: &current, update: &update };
     let (status, deferred) =
-        report(&context, &set, names, history.collisions, acted.is_ok()).await?;
+        sync_status(&context, &set, names, history.collisions, result.is_ok()).await?;
     let complete = status.current_revision == update;
-    match acted {
+    match result {
         Err(error) if error.is_namespace_terminating() => return Ok(None),
-        acted => acted?,
+        result => result?,
     }
     let pods = indexers::owned(&context.pods, meta);
-    let live = |one: &revisions::ControllerRevision| {
-        let name = &one.metadata.name;
+    let is_in_use = |entry: &revisions::ControllerRevision| {
+        let name = &entry.metadata.name;
         *name == update
             || (!complete && *name == current)
             || pods.iter().any(|pod| pod.metadata.label(REVISION_HASH) == name)
     };
-    revisions::truncate(&context, &history, live, set.spec.revision_history_limit.unwrap_or(10))
-        .await?;
-    Ok(run::sooner(plan.again, deferred))
+    revisions::truncate(
+        &context,
+        &history,
+        is_in_use,
+        set.spec.revision_history_limit.unwrap_or(10),
+    )
+    .await?;
+    Ok(run::min_delay(plan.requeue_after, deferred))
 }
 
 /// Computes the status from the pods, writes it if it changed, and returns it with the delay of a
 /// deferred write.
-async fn report(
+async fn sync_status(
     context: &Context,
     set: &StatefulSet,
     names: RevisionNames<'_>,
@@ -237,7 +245,7 @@ async fn report(
         status::status(set, pods.iter().map(AsRef::as_ref), names, collisions, Timestamp::now());
     let current_status = json!(set.status);
     let deferred = context
-        .progress
+        .status_coalescer
         .defer(&meta.uid, &current_status, &status, set.spec.replicas)
         .filter(|_| may_defer);
     if deferred.is_none() && status::differs(&current_status, &status) {
@@ -245,19 +253,19 @@ async fn report(
             "metadata": { "uid": meta.uid, "resourceVersion": meta.resource_version },
             "status": status,
         });
-        let written = context.client().patch::<()>(
+        let patched = context.client().patch::<()>(
             STATEFUL_SETS,
             &meta.namespace,
             &meta.name,
             Some("status"),
             Patch::Merge(patch),
         );
-        ignore_not_found(written.await)?;
+        ignore_not_found(patched.await)?;
     }
     Ok((StatefulSetStatus::deserialize(status).unwrap_or_default(), deferred))
 }
 
-async fn act(
+async fn apply_actions(
     context: &Context,
     set: &StatefulSet,
     owner: Owner<'_>,
@@ -265,13 +273,14 @@ async fn act(
     actions: Vec<Action>,
 ) -> Result<(), Error> {
     for batch in plan::batches(actions, set.spec.is_parallel()) {
-        let steps = batch.into_iter().map(|action| step(context, set, owner, history, action));
+        let steps =
+            batch.into_iter().map(|action| apply_action(context, set, owner, history, action));
         futures::future::join_all(steps).await.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(())
 }
 
-async fn step(
+async fn apply_action(
     context: &Context,
     set: &StatefulSet,
     owner: Owner<'_>,
@@ -279,19 +288,19 @@ async fn step(
     action: Action,
 ) -> Result<(), Error> {
     match action {
-        Action::Create(number, revision) => {
-            let template = history.named(&revision).unwrap_or(&history.update).template();
-            create(context, set, owner, number, &revision, &template).await
+        Action::Create(ordinal, revision) => {
+            let template = history.find(&revision).unwrap_or(&history.update).template();
+            create(context, set, owner, ordinal, &revision, &template).await
         }
         Action::Delete(pod) => delete(context, set, owner, &pod).await,
-        Action::Claims(pod) => {
-            let Some(number) = plan::ordinal(&set.metadata.name, &pod.metadata.name) else {
+        Action::CreateClaims(pod) => {
+            let Some(ordinal) = plan::parse_ordinal(&set.metadata.name, &pod.metadata.name) else {
                 return Ok(());
             };
-            ensure_claims(context, set, owner, number).await
+            ensure_claims(context, set, owner, ordinal).await
         }
-        Action::Wait(number, claim) => {
-            let pod = format!("Pod {}-{number}", set.metadata.name);
+        Action::Wait(ordinal, claim) => {
+            let pod = format!("Pod {}-{ordinal}", set.metadata.name);
             record_event(
                 context,
                 owner,
@@ -305,8 +314,8 @@ async fn step(
             let repaired = repair(context, set, owner, &pod).await;
             // Record no event for a pod that is being scaled down: it is repaired only to update
             // the owner references of its PVCs.
-            if plan::ordinal(&set.metadata.name, &pod.metadata.name)
-                .is_some_and(|number| set.spec.has(number))
+            if plan::parse_ordinal(&set.metadata.name, &pod.metadata.name)
+                .is_some_and(|ordinal| set.spec.contains_ordinal(ordinal))
             {
                 let failure = repaired.as_ref().err().map(|error| error as &dyn Display);
                 record_event(
@@ -323,18 +332,18 @@ async fn step(
 }
 
 /// Builds the pod of an ordinal.
-fn body(
+fn build_pod(
     set: &StatefulSet,
     owner: Owner<'_>,
-    number: i64,
+    ordinal: i64,
     revision: &str,
     template: &Value,
 ) -> Value {
-    let name = format!("{}-{number}", set.metadata.name);
+    let name = format!("{}-{ordinal}", set.metadata.name);
     let mut pod = from_template(template, owner);
     let labels = [
         (POD_NAME, name.clone()),
-        (POD_INDEX, number.to_string()),
+        (POD_INDEX, ordinal.to_string()),
         (REVISION_HASH, revision.to_owned()),
     ];
     for (label, value) in labels {
@@ -345,7 +354,7 @@ fn body(
     if !set.spec.service_name.is_empty() {
         pod["spec"]["subdomain"] = json!(set.spec.service_name);
     }
-    claims::mount(set, number, &mut pod);
+    claims::add_volumes(set, ordinal, &mut pod);
     pod
 }
 
@@ -353,7 +362,7 @@ fn record_event(
     context: &Context,
     owner: Owner<'_>,
     verb: &str,
-    what: &str,
+    subject: &str,
     failure: Option<&dyn Display>,
 ) {
     let set = &owner.meta.name;
@@ -361,10 +370,10 @@ fn record_event(
         None => (
             EventType::Normal,
             format!("Successful{verb}"),
-            format!("{verb} {what} in StatefulSet {set} successful"),
+            format!("{verb} {subject} in StatefulSet {set} successful"),
         ),
         Some(error) => {
-            let message = format!("{verb} {what} in StatefulSet {set} failed error: {error}");
+            let message = format!("{verb} {subject} in StatefulSet {set} failed error: {error}");
             (EventType::Warning, format!("Failed{verb}"), message)
         }
     };
@@ -375,19 +384,19 @@ async fn create(
     context: &Context,
     set: &StatefulSet,
     owner: Owner<'_>,
-    number: i64,
+    ordinal: i64,
     revision: &str,
     template: &Value,
 ) -> Result<(), Error> {
-    ensure_claims(context, set, owner, number).await?;
+    ensure_claims(context, set, owner, ordinal).await?;
     let namespace = &set.metadata.namespace;
-    let pod = body(set, owner, number, revision, template);
-    let name = format!("{}-{number}", set.metadata.name);
+    let pod = build_pod(set, owner, ordinal, revision, template);
+    let name = format!("{}-{ordinal}", set.metadata.name);
     match context.client().create::<Pod>(PODS, namespace, &pod).await {
-        Ok(made) => {
+        Ok(created) => {
             record_event(context, owner, "Create", &format!("Pod {name}"), None);
             wait_for_cache(|| context.pods.get(namespace, &name).is_some()).await;
-            repair(context, set, owner, &made).await
+            repair(context, set, owner, &created).await
         }
         Err(error) => {
             if !error.is_already_exists() && !error.is_namespace_terminating() {
@@ -405,22 +414,26 @@ async fn delete(
     pod: &Pod,
 ) -> Result<(), Error> {
     let meta = &pod.metadata;
-    let what = format!("Pod {}", meta.name);
+    let subject = format!("Pod {}", meta.name);
     match ignore_not_found(
         context
             .client()
             .delete(PODS, &meta.namespace, &meta.name, &DeleteOptions::with_uid(&meta.uid))
             .await,
     ) {
-        Ok(()) => record_event(context, owner, "Delete", &what, None),
+        Ok(()) => record_event(context, owner, "Delete", &subject, None),
         Err(error) => {
-            record_event(context, owner, "Delete", &what, Some(&error));
+            record_event(context, owner, "Delete", &subject, Some(&error));
             return Err(error);
         }
     }
     let namespace = &set.metadata.namespace;
-    let goes = |now: &Pod| now.metadata.is_deleted() || now.metadata.uid != meta.uid;
-    wait_for_cache(|| context.pods.get(namespace, &meta.name).is_none_or(|now| goes(&now))).await;
+    let is_deleted =
+        |cached: &Pod| cached.metadata.is_terminating() || cached.metadata.uid != meta.uid;
+    wait_for_cache(|| {
+        context.pods.get(namespace, &meta.name).is_none_or(|cached| is_deleted(&cached))
+    })
+    .await;
     Ok(())
 }
 
@@ -428,17 +441,18 @@ async fn ensure_claims(
     context: &Context,
     set: &StatefulSet,
     owner: Owner<'_>,
-    number: i64,
+    ordinal: i64,
 ) -> Result<(), Error> {
     let namespace = &set.metadata.namespace;
-    for (name, body) in claims::bodies(set, number) {
+    for (name, body) in claims::build_claims(set, ordinal) {
         if context.claims.get(namespace, &name).is_some() {
             continue;
         }
-        let what = format!("Claim {name} Pod {}-{number}", set.metadata.name);
+        let subject = format!("Claim {name} Pod {}-{ordinal}", set.metadata.name);
         match context.client().create::<()>(PERSISTENT_VOLUME_CLAIMS, namespace, &body).await {
             Ok(_) => {
-                let message = format!("Create {what} in StatefulSet {} success", set.metadata.name);
+                let message =
+                    format!("Create {subject} in StatefulSet {} success", set.metadata.name);
                 owner.record_event(context, EventType::Normal, "SuccessfulCreate", message);
                 wait_for_cache(|| context.claims.get(namespace, &name).is_some()).await;
             }
@@ -448,7 +462,7 @@ async fn ensure_claims(
                     context,
                     owner,
                     "Create",
-                    &format!("Claim {name} for Pod {}-{number}", set.metadata.name),
+                    &format!("Claim {name} for Pod {}-{ordinal}", set.metadata.name),
                     Some(&error),
                 );
                 return Err(error);
@@ -467,13 +481,13 @@ async fn repair(
 ) -> Result<(), Error> {
     let client = context.client();
     let meta = &pod.metadata;
-    let Some(number) = plan::ordinal(&set.metadata.name, &meta.name) else { return Ok(()) };
+    let Some(ordinal) = plan::parse_ordinal(&set.metadata.name, &meta.name) else { return Ok(()) };
     if meta.label(POD_NAME) != meta.name {
-        let labels = json!({ POD_NAME: meta.name, POD_INDEX: number.to_string() });
+        let labels = json!({ POD_NAME: meta.name, POD_INDEX: ordinal.to_string() });
         let patch = Patch::Merge(json!({ "metadata": { "uid": meta.uid, "labels": labels } }));
         ignore_not_found(client.patch::<()>(PODS, &meta.namespace, &meta.name, None, patch).await)?;
     }
-    for (name, _) in claims::names(set, number) {
+    for (name, _) in claims::names(set, ordinal) {
         let Some(claim) = context.claims.get(&meta.namespace, &name) else { continue };
         if claims::has_other_controller(set, pod, &claim.metadata) {
             let message = format!(
@@ -482,12 +496,12 @@ async fn repair(
             );
             owner.record_event(context, EventType::Warning, "ConflictingController", message);
         }
-        let Some(owners) = claims::owners(set, pod, &claim.metadata) else { continue };
+        let Some(owners) = claims::desired_owners(set, pod, &claim.metadata) else { continue };
         // Do not re-adopt a PVC that a deleted set has just orphaned: it would be
         // garbage-collected.
         let is_orphan = claim.metadata.controller().is_none();
         if is_orphan
-            && owners.iter().any(|one| one.uid == set.metadata.uid)
+            && owners.iter().any(|reference| reference.uid == set.metadata.uid)
             && !owner.is_live(context).await?
         {
             return Ok(());
@@ -504,7 +518,7 @@ async fn repair(
             context
                 .claims
                 .get(&meta.namespace, &name)
-                .is_none_or(|now| now.metadata.resource_version != *version)
+                .is_none_or(|cached| cached.metadata.resource_version != *version)
         })
         .await;
     }

@@ -29,32 +29,34 @@ pub fn status<'a>(
     let mut replicas = 0;
     let mut ready = 0;
     let mut available = 0;
-    let mut old = 0;
-    let mut new = 0;
+    let mut current_replicas = 0;
+    let mut updated_replicas = 0;
     for pod in pods {
         replicas += 1;
         if pod.status.phase == PodPhase::Running && pod.is_ready() {
             ready += 1;
             available += i64::from(pod.is_available(set.spec.min_ready_seconds, now));
         }
-        if !pod.metadata.is_deleted() {
+        if !pod.metadata.is_terminating() {
             let revision = pod.metadata.label(REVISION_HASH);
-            old += i64::from(revision == current);
-            new += i64::from(revision == update);
+            current_replicas += i64::from(revision == current);
+            updated_replicas += i64::from(revision == update);
         }
     }
-    let wanted = set.spec.replicas;
+    let desired = set.spec.replicas;
     let rolling = set.spec.update_strategy.r#type == StrategyType::RollingUpdate;
-    let complete = rolling && new == wanted && ready == wanted && replicas == wanted;
-    let (current, old) = if complete { (update, new) } else { (current, old) };
+    let complete =
+        rolling && updated_replicas == desired && ready == desired && replicas == desired;
+    let (current, current_replicas) =
+        if complete { (update, updated_replicas) } else { (current, current_replicas) };
     let optional = |count: i64| if count > 0 { json!(count) } else { Value::Null };
     json!({
         "observedGeneration": set.metadata.generation,
         "replicas": replicas,
         "readyReplicas": optional(ready),
         "availableReplicas": available,
-        "currentReplicas": optional(old),
-        "updatedReplicas": optional(new),
+        "currentReplicas": optional(current_replicas),
+        "updatedReplicas": optional(updated_replicas),
         "currentRevision": current,
         "updateRevision": update,
         "collisionCount": collisions,
@@ -63,10 +65,10 @@ pub fn status<'a>(
 
 /// Whether the desired status differs from the current status. Null, zero and empty strings compare
 /// equal.
-pub fn differs(have: &Value, want: &Value) -> bool {
-    let Some(fields) = want.as_object() else { return true };
-    let absent = |value: &Value| value.is_null() || *value == 0 || *value == "";
-    fields
-        .iter()
-        .any(|(name, value)| have[name] != *value && !(absent(&have[name]) && absent(value)))
+pub fn differs(current: &Value, desired: &Value) -> bool {
+    let Some(fields) = desired.as_object() else { return true };
+    let is_zero_value = |value: &Value| value.is_null() || *value == 0 || *value == "";
+    fields.iter().any(|(name, value)| {
+        current[name] != *value && !(is_zero_value(&current[name]) && is_zero_value(value))
+    })
 }

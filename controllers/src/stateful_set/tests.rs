@@ -1,5 +1,4 @@
-//! Table tests of StatefulSet plans, claims and status, and tests of the controller against the
-//! fake API server.
+//! Table tests of StatefulSet plans, claims and status.
 #![allow(clippy::unwrap_used)]
 
 use super::{plan::*, *};
@@ -27,9 +26,9 @@ fn set(replicas: i64, extra: Value) -> StatefulSet {
 /// terminating, `?` pending.
 fn pod(text: &str) -> Arc<Pod> {
     let body = text.trim_end_matches(['+', '!', '-', '?']);
-    let (number, revision) = body.split_once(':').unwrap();
-    let has = |mark: char| text.ends_with(mark) || text[body.len()..].contains(mark);
-    let name = format!("web-{number}");
+    let (ordinal, revision) = body.split_once(':').unwrap();
+    let has = |flag: char| text.ends_with(flag) || text[body.len()..].contains(flag);
+    let name = format!("web-{ordinal}");
     let mut pod = json!({
         "metadata": {
             "name": name,
@@ -63,17 +62,17 @@ fn decide(set: &StatefulSet, existing: &str) -> String {
     decide_with(set, existing, &|_| None)
 }
 
-fn decide_with(set: &StatefulSet, existing: &str, claims: claims::Claims<'_>) -> String {
+fn decide_with(set: &StatefulSet, existing: &str, claims: claims::ClaimLookup<'_>) -> String {
     let pods = pods(existing);
-    let seen = Observed { set, pods: &pods, current: "a", update: "b", claims, now: now() };
+    let observed = Observed { set, pods: &pods, current: "a", update: "b", claims, now: now() };
     let show = |action: &Action| match action {
-        Action::Create(number, revision) => format!("+{number}:{revision}"),
+        Action::Create(ordinal, revision) => format!("+{ordinal}:{revision}"),
         Action::Delete(pod) => format!("-{}", pod.metadata.name.trim_start_matches("web-")),
-        Action::Claims(pod) => format!("claims {}", pod.metadata.name),
-        Action::Wait(number, claim) => format!("{number} waits for {claim}"),
+        Action::CreateClaims(pod) => format!("claims {}", pod.metadata.name),
+        Action::Wait(ordinal, claim) => format!("{ordinal} waits for {claim}"),
         Action::Repair(pod) => format!("repair {}", pod.metadata.name),
     };
-    plan(&seen).actions.iter().map(show).collect::<Vec<_>>().join(" ")
+    plan(&observed).actions.iter().map(show).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
@@ -93,8 +92,12 @@ fn ordered_scaling_halts_at_an_unhealthy_pod() {
         (1, "0:b+ 1:b 2:b", ""),
         (0, "0:b", "-0"),
     ];
-    for (replicas, existing, wanted) in cases {
-        assert_eq!(decide(&set(replicas, json!({})), existing), wanted, "{replicas} | {existing}");
+    for (replicas, existing, expected) in cases {
+        assert_eq!(
+            decide(&set(replicas, json!({})), existing),
+            expected,
+            "{replicas} | {existing}"
+        );
     }
 }
 
@@ -113,10 +116,10 @@ fn parallel_set_scales_without_waiting_for_pod_readiness() {
         (3, "0:a+ 1:a+ 2:a", "-2"),
         (3, "0:a+ 1:a+ 2:b", ""),
     ];
-    for (replicas, existing, wanted) in cases {
+    for (replicas, existing, expected) in cases {
         assert_eq!(
             decide(&set(replicas, parallel.clone()), existing),
-            wanted,
+            expected,
             "{replicas} | {existing}"
         );
     }
@@ -169,22 +172,22 @@ fn rolling_update_proceeds_from_highest_ordinal_down_to_partition() {
         (rolling(0, json!("70%")), "0:a+ 1:a+ 2:a+", "-2 -1"),
         (json!({"updateStrategy": {"type": "OnDelete"}}), "0:a+ 1:a+ 2:a+", ""),
     ];
-    for (extra, existing, wanted) in cases {
-        assert_eq!(decide(&set(3, extra.clone()), existing), wanted, "{extra} | {existing}");
+    for (extra, existing, expected) in cases {
+        assert_eq!(decide(&set(3, extra.clone()), existing), expected, "{extra} | {existing}");
     }
 }
 
 #[test]
 fn parallel_update_waits_only_for_higher_ordinals() {
     let set = set(3, json!({"podManagementPolicy": "Parallel"}));
-    for (existing, wanted) in [
+    for (existing, expected) in [
         ("0:b 1:b+ 2:a", "-2"),
         ("0:b 1:a+ 2:b+", "-1"),
         ("1:a+ 2:a+", "+0:b -2"),
         ("0:a 1:a+ 2:b", ""),
         ("0:a+ 1:a+ 2:a+-", ""),
     ] {
-        assert_eq!(decide(&set, existing), wanted, "{existing}");
+        assert_eq!(decide(&set, existing), expected, "{existing}");
     }
 }
 
@@ -198,17 +201,17 @@ fn unhealthy_outdated_pods_count_towards_max_unavailable() {
         ("0:a 1:a+ 2:a+ 3:b", ""),
         ("0:a 1:a 2:a 3:a", "-3 -2"),
     ];
-    for (existing, wanted) in cases {
-        assert_eq!(decide(&set, existing), wanted, "{existing}");
+    for (existing, expected) in cases {
+        assert_eq!(decide(&set, existing), expected, "{existing}");
     }
 }
 
 #[test]
 fn start_ordinal_applies_and_foreign_pod_names_have_no_ordinal() {
     assert_eq!(decide(&set(2, json!({"ordinals": {"start": 5}})), "5:b+"), "+6:b");
-    assert_eq!(ordinal("web", "web-10"), Some(10));
-    for stranger in ["web-01", "web-x", "web", "other-1", "web-1-2"] {
-        assert_eq!(ordinal("web", stranger), None, "{stranger}");
+    assert_eq!(parse_ordinal("web", "web-10"), Some(10));
+    for foreign in ["web-01", "web-x", "web", "other-1", "web-1-2"] {
+        assert_eq!(parse_ordinal("web", foreign), None, "{foreign}");
     }
 }
 
@@ -232,7 +235,7 @@ fn claim_owners_match_retention_policy() {
         owners.map(|owners| owners.into_iter().map(|owner| owner.uid).collect::<Vec<_>>())
     };
     let owned = |uids: Vec<&str>| Some(uids.into_iter().map(str::to_owned).collect::<Vec<_>>());
-    let bare = Meta::default();
+    let unowned = Meta::default();
     let cases = [
         ("Retain", "Retain", &kept, None),
         ("Delete", "Retain", &kept, owned(vec!["set"])),
@@ -241,10 +244,10 @@ fn claim_owners_match_retention_policy() {
         ("Delete", "Delete", &kept, owned(vec!["set"])),
         ("Delete", "Delete", &condemned, owned(vec!["web-1"])),
     ];
-    for (deleted, scaled, pod, wanted) in cases {
+    for (deleted, scaled, pod, expected) in cases {
         assert_eq!(
-            uids(claims::owners(&policy(deleted, scaled), pod, &bare)),
-            wanted,
+            uids(claims::desired_owners(&policy(deleted, scaled), pod, &unowned)),
+            expected,
             "{deleted} {scaled} {}",
             pod.metadata.name
         );
@@ -254,7 +257,7 @@ fn claim_owners_match_retention_policy() {
     )
     .unwrap();
     assert_eq!(
-        claims::owners(&policy("Delete", "Retain"), &kept, &old),
+        claims::desired_owners(&policy("Delete", "Retain"), &kept, &old),
         None,
         "a PVC owned by an earlier set with the same name is not adopted"
     );
@@ -267,10 +270,10 @@ fn claim_owners_match_retention_policy() {
     });
     let stale: Arc<Claim> = Arc::new(serde_json::from_value(stale).unwrap());
     assert_eq!(
-        claims::obstacle(&set, 0, &|_| Some(Arc::clone(&stale)), now()),
-        Some(claims::Obstacle::Stale)
+        claims::find_blocker(&set, 0, &|_| Some(Arc::clone(&stale)), now()),
+        Some(claims::Blocker::Stale)
     );
-    assert_eq!(claims::obstacle(&set, 0, &|_| None, now()), None);
+    assert_eq!(claims::find_blocker(&set, 0, &|_| None, now()), None);
 }
 
 #[test]
@@ -306,7 +309,7 @@ fn pod_gets_stable_identity_and_claim_volumes() {
         "metadata": {"labels": {"app": "web"}},
         "spec": {"volumes": [{"name": "data", "emptyDir": {}}, {"name": "tmp"}]},
     });
-    let pod = body(&set, owner, 3, "web-abc", &template);
+    let pod = build_pod(&set, owner, 3, "web-abc", &template);
     assert_eq!(
         (&pod["metadata"]["name"], &pod["spec"]["hostname"], &pod["spec"]["subdomain"]),
         (&json!("web-3"), &json!("web-3"), &json!("svc"))
@@ -322,7 +325,7 @@ fn pod_gets_stable_identity_and_claim_volumes() {
             {"name": "tmp"},
         ])
     );
-    let (name, claim) = claims::bodies(&set, 3).remove(0);
+    let (name, claim) = claims::build_claims(&set, 3).remove(0);
     assert_eq!(
         (name.as_str(), &claim["metadata"]["labels"]),
         ("data-web-3", &json!({"app": "web"}))
@@ -332,7 +335,7 @@ fn pod_gets_stable_identity_and_claim_volumes() {
 #[test]
 fn update_revision_becomes_current_revision_when_rollout_completes() {
     let set = set(2, json!({}));
-    let of = |texts: &str| {
+    let status_for = |texts: &str| {
         let pods = pods(texts);
         status::status(
             &set,
@@ -342,271 +345,12 @@ fn update_revision_becomes_current_revision_when_rollout_completes() {
             now(),
         )
     };
-    let halfway = of("0:a+ 1:b+");
+    let halfway = status_for("0:a+ 1:b+");
     assert_eq!(
         (&halfway["currentRevision"], &halfway["currentReplicas"], &halfway["updatedReplicas"]),
         (&json!("a"), &json!(1), &json!(1))
     );
-    let done = of("0:b+ 1:b+");
+    let done = status_for("0:b+ 1:b+");
     assert_eq!((&done["currentRevision"], &done["currentReplicas"]), (&json!("b"), &json!(2)));
     assert!(status::differs(&halfway, &done) && !status::differs(&done, &done));
-}
-
-#[tokio::test(start_paused = true)]
-async fn created_pod_has_generate_name() {
-    let template = json!({
-        "metadata": {"labels": {"app": "web"}},
-        "spec": {"containers": [{"name": "a", "image": "i"}]},
-    });
-    let spec =
-        json!({"replicas": 1, "selector": {"matchLabels": {"app": "web"}}, "template": template});
-    let set = json!({
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "metadata": {"name": "web", "namespace": "n"},
-        "spec": spec,
-    });
-    let is_made = |pod: &Value| pod["metadata"]["generateName"] == "web-";
-    crate::testing::work_until_changed(&[super::start], [set], [], ("v1/pods", "n/web-0"), is_made)
-        .await;
-}
-
-/// The manifest of a set with `Parallel` pod management.
-fn parallel(replicas: i64) -> Value {
-    json!({
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "metadata": {"name": "web", "namespace": "n", "uid": "set"},
-        "spec": {
-            "replicas": replicas,
-            "podManagementPolicy": "Parallel",
-            "selector": {"matchLabels": {"app": "web"}},
-            "template": {
-                "metadata": {"labels": {"app": "web"}},
-                "spec": {"containers": [{"name": "a", "image": "i"}]},
-            },
-            "volumeClaimTemplates": [{
-                "metadata": {"name": "data"},
-                "spec": {"accessModes": ["ReadWriteOnce"]},
-            }],
-            "persistentVolumeClaimRetentionPolicy": {
-                "whenDeleted": "Delete",
-                "whenScaled": "Retain",
-            },
-        },
-    })
-}
-
-#[tokio::test(start_paused = true)]
-async fn slow_start_limits_creates_rejected_by_quota() {
-    let path = "/api/v1/namespaces/n/pods";
-    let refusal = json!({
-        "kind": "Status",
-        "status": "Failure",
-        "reason": "Forbidden",
-        "message": "exceeded quota",
-        "code": 403,
-    });
-    let second = std::time::Duration::from_secs(1);
-    let tries = crate::testing::requests_within(
-        &[super::start],
-        [parallel(100)],
-        [(path, refusal)],
-        second,
-        path,
-    )
-    .await;
-    assert!((1..50).contains(&tries), "{tries}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn pod_repair_and_conflicting_claim_controller_record_events() {
-    let pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": "web-0",
-            "namespace": "n",
-            "labels": {"app": "web"},
-            "ownerReferences": [{
-                "apiVersion": "apps/v1",
-                "kind": "StatefulSet",
-                "name": "web",
-                "uid": "set",
-                "controller": true,
-            }],
-        },
-        "spec": {"containers": [{"name": "a", "image": "i"}]},
-        "status": {"phase": "Running"},
-    });
-    let owner = json!({
-        "apiVersion": "example.com/v1",
-        "kind": "Database",
-        "name": "db",
-        "uid": "db",
-        "controller": true,
-    });
-    let claim = json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "spec": {"accessModes": ["ReadWriteOnce"]},
-        "metadata": {"name": "data-web-0", "namespace": "n", "ownerReferences": [owner]},
-    });
-    let conflict = "PersistentVolumeClaim data-web-0 has a conflicting OwnerReference that acts \
-                    as a manging controller, the retention policy is ignored for this claim";
-    for words in ["Update Pod web-0 in StatefulSet web successful", conflict] {
-        let objects = [parallel(1), pod.clone(), claim.clone()];
-        assert!(crate::testing::records_event(&[super::start], objects, words).await, "{words}");
-    }
-}
-
-/// A ready but outdated pod of the `parallel` set, and a PVC that the pod owns.
-fn pod_with_claim(name: &str) -> [Value; 2] {
-    let set = json!({
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "name": "web",
-        "uid": "set",
-        "controller": true,
-    });
-    let pod = json!({
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": {
-            "name": name,
-            "namespace": "n",
-            "uid": name,
-            "labels": {"app": "web", POD_NAME: name},
-            "ownerReferences": [set],
-        },
-        "spec": {"containers": [{"name": "a", "image": "i"}]},
-        "status": {
-            "phase": "Running",
-            "conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": READY}],
-        },
-    });
-    let owner =
-        json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": name, "controller": true});
-    let claim = json!({
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "spec": {"accessModes": ["ReadWriteOnce"]},
-        "metadata": {"name": format!("data-{name}"), "namespace": "n", "ownerReferences": [owner]},
-    });
-    [pod, claim]
-}
-
-/// Runs the controller on these objects and counts its requests to `path`.
-async fn request_count(
-    objects: Vec<Value>,
-    documents: Vec<(&'static str, Value)>,
-    path: &str,
-) -> usize {
-    crate::testing::requests_within(
-        &[super::start],
-        objects,
-        documents,
-        std::time::Duration::from_secs(20),
-        path,
-    )
-    .await
-}
-
-const SET_PATH: &str = "/apis/apps/v1/namespaces/n/statefulsets/web";
-
-fn deleted(mut set: Value) -> Value {
-    set["metadata"]["deletionTimestamp"] = json!(READY);
-    set
-}
-
-#[tokio::test(start_paused = true)]
-async fn pod_is_not_replaced_while_it_owns_its_claim() {
-    let objects: Vec<_> =
-        ["web-0", "web-1"].into_iter().flat_map(pod_with_claim).chain([parallel(2)]).collect();
-    let refusal = json!({
-        "kind": "Status",
-        "status": "Failure",
-        "reason": "Conflict",
-        "message": "changed",
-        "code": 409,
-    });
-    let refused = vec![("/api/v1/namespaces/n/persistentvolumeclaims/data-web-1", refusal)];
-    let path = "/api/v1/namespaces/n/pods/web-1";
-    assert_eq!(request_count(objects.clone(), refused, path).await, 0);
-    assert_ne!(request_count(objects, Vec::new(), path).await, 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn deleted_set_gets_no_revision_even_with_stale_cache() {
-    let path = "/apis/apps/v1/namespaces/n/controllerrevisions";
-    assert_eq!(request_count(vec![deleted(parallel(1))], Vec::new(), path).await, 0);
-    assert_eq!(
-        request_count(vec![parallel(1)], vec![(SET_PATH, deleted(parallel(1)))], path).await,
-        0
-    );
-    assert_ne!(request_count(vec![parallel(1)], Vec::new(), path).await, 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn deleted_set_does_not_adopt_orphaned_claim() {
-    let mut set = parallel(1);
-    kontiki_api::registry::find_kind("apps/v1", "StatefulSet").unwrap().clean(&mut set).unwrap();
-    let mut template = set["spec"]["template"].clone();
-    template["$patch"] = json!("replace");
-    let owner = json!({
-        "apiVersion": "apps/v1",
-        "kind": "StatefulSet",
-        "name": "web",
-        "uid": "set",
-        "controller": true,
-    });
-    let revision = json!({
-        "apiVersion": "apps/v1",
-        "kind": "ControllerRevision",
-        "revision": 1,
-        "data": {"spec": {"template": template}},
-        "metadata": {
-            "name": "web-a",
-            "namespace": "n",
-            "labels": {"app": "web"},
-            "ownerReferences": [owner],
-        },
-    });
-    let [mut pod, mut claim] = pod_with_claim("web-0");
-    pod["metadata"]["labels"][REVISION_HASH] = json!("web-a");
-    claim["metadata"]["ownerReferences"] = json!([]);
-    let objects = vec![set, revision, pod, claim];
-    let path = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
-    assert_eq!(
-        request_count(objects.clone(), vec![(SET_PATH, deleted(parallel(1)))], path).await,
-        0
-    );
-    assert_ne!(request_count(objects, Vec::new(), path).await, 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn pod_deletion_waits_for_cache_to_reflect_new_claim_owner() {
-    let [pod, mut claim] = pod_with_claim("web-0");
-    claim["metadata"]["resourceVersion"] = json!("1");
-    let lagging = vec![(
-        "/api/v1/persistentvolumeclaims",
-        crate::testing::frozen(std::slice::from_ref(&claim)),
-    )];
-    let objects = [claim, pod, parallel(1)];
-    let moment = std::time::Duration::from_secs(3);
-    let of_claim = "/api/v1/namespaces/n/persistentvolumeclaims/data-web-0";
-    let of_pod = "/api/v1/namespaces/n/pods/web-0";
-    for (documents, path, is_enabled) in
-        [(lagging.clone(), of_claim, true), (lagging, of_pod, false), (Vec::new(), of_pod, true)]
-    {
-        let times = crate::testing::requests_within(
-            &[super::start],
-            objects.clone(),
-            documents,
-            moment,
-            path,
-        )
-        .await;
-        assert_eq!(times > 0, is_enabled, "{path}");
-    }
 }

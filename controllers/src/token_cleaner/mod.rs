@@ -20,23 +20,23 @@ use tokio_util::sync::CancellationToken;
 
 use self::pod_secrets::{PodSecrets, SecretReference};
 use crate::{
-    conditional_write::only_version,
+    conditional_write::delete_options_for_version,
     context::BaseContext,
-    model::{Bare, Meta},
+    model::{Meta, PartialObjectMetadata},
     pagination,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
 };
 
-const TYPE: &str = "kubernetes.io/service-account-token";
-const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
-const ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
+const TOKEN_SECRET_TYPE: &str = "kubernetes.io/service-account-token";
+const SERVICE_ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+const SERVICE_ACCOUNT_UID: &str = "kubernetes.io/service-account.uid";
 const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 const TRACKING_NAMESPACE: &str = "kube-system";
 /// The ConfigMap that records when token usage tracking began.
 const TRACKING_CONFIG_MAP: &str = "kube-apiserver-legacy-service-account-token-tracking";
 /// Interval between clean-ups.
-const PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
+const CLEAN_UP_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -63,63 +63,65 @@ struct ServiceAccount {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Mark the token as invalid from this date.
-    Mark(Date),
+    Invalidate(Date),
     Delete,
 }
 
 /// The current time and the clean-up period.
 #[derive(Clone, Copy, Debug)]
-pub struct Clock {
+pub struct Expiry {
     pub now: Timestamp,
     /// How long a token may go unused before it is invalidated, and then stay invalid before it is
     /// deleted.
     pub period: SignedDuration,
 }
 
-fn day(at: Timestamp) -> Date {
+fn utc_date(at: Timestamp) -> Date {
     at.to_zoned(TimeZone::UTC).date()
 }
 
-impl Clock {
+impl Expiry {
     /// The cutoff time: one clean-up period ago.
-    fn limit(self) -> Timestamp {
+    fn cutoff(self) -> Timestamp {
         self.now.checked_sub(self.period).unwrap_or(Timestamp::MIN)
     }
 
     /// Whether usage has been tracked for a full period. The partial first day does not count.
     fn has_tracked_since(self, since: &str) -> bool {
         let next = since.parse::<Date>().ok().and_then(|day| day.checked_add(1.day()).ok());
-        let began =
-            next.and_then(|day| day.to_zoned(TimeZone::UTC).ok()).map(|began| began.timestamp());
-        began.is_some_and(|began| began <= self.limit())
+        let started_at = next
+            .and_then(|day| day.to_zoned(TimeZone::UTC).ok())
+            .map(|started_at| started_at.timestamp());
+        started_at.is_some_and(|started_at| started_at <= self.cutoff())
     }
 
-    /// Chooses the action for a token Secret. `account` is its ServiceAccount, and `mounted` is
-    /// whether a pod references it.
+    /// Chooses the action for a token Secret. `service_account` is its ServiceAccount, and
+    /// `mounted` is whether a pod references it.
     fn decide(
         self,
         secret: &Meta,
-        account: Option<&ServiceAccount>,
+        service_account: Option<&ServiceAccount>,
         mounted: bool,
     ) -> Option<Action> {
         let label = |name: &str| secret.labels.get(name);
         let created = secret.creation_timestamp?;
-        if created >= self.limit() || secret.is_deleted() || mounted {
+        if created >= self.cutoff() || secret.is_terminating() || mounted {
             return None;
         }
         // No label means no use since tracking began. A Secret with a malformed date is skipped.
         if let Some(used) = label(LAST_USED)
-            && used.parse::<Date>().ok()? >= day(self.limit())
+            && used.parse::<Date>().ok()? >= utc_date(self.cutoff())
         {
             return None;
         }
-        let is_generated = account?.secrets.iter().any(|reference| reference.name == secret.name);
+        let is_generated =
+            service_account?.secrets.iter().any(|reference| reference.name == secret.name);
         if !is_generated {
             return None;
         }
         match label(INVALID_SINCE).and_then(|since| since.parse::<Date>().ok()) {
-            None => Some(Action::Mark(day(self.now))),
-            Some(since) if since < day(self.limit()) => Some(Action::Delete),
+            None => Some(Action::Invalidate(utc_date(self.now))),
+            Some(since) if since < utc_date(self.cutoff()) => Some(Action::Delete),
             Some(_) => None,
         }
     }
@@ -127,14 +129,14 @@ impl Clock {
 
 /// The Secret's ServiceAccount. `None` if it does not exist or its UID differs from the UID in the
 /// Secret's annotation.
-fn account_of<'a>(
+fn find_service_account<'a>(
     secret: &Meta,
-    accounts: &'a BTreeMap<(String, String), ServiceAccount>,
+    service_accounts: &'a BTreeMap<(String, String), ServiceAccount>,
 ) -> Option<&'a ServiceAccount> {
-    let account =
-        accounts.get(&(secret.namespace.clone(), secret.annotation(ACCOUNT_NAME).to_owned()))?;
-    let uid = secret.annotation(ACCOUNT_UID);
-    (uid.is_empty() || uid == account.metadata.uid).then_some(account)
+    let service_account = service_accounts
+        .get(&(secret.namespace.clone(), secret.annotation(SERVICE_ACCOUNT_NAME).to_owned()))?;
+    let uid = secret.annotation(SERVICE_ACCOUNT_UID);
+    (uid.is_empty() || uid == service_account.metadata.uid).then_some(service_account)
 }
 
 /// Starts the cleaner, which runs once a day.
@@ -144,52 +146,59 @@ pub fn start(context: &Arc<BaseContext>, cancel: CancellationToken) -> BoxFuture
     run::controller(context, &queue, "legacy_serviceaccount_token_cleaner", cancel, reconcile)
 }
 
-async fn reconcile(context: Arc<BaseContext>, _key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<BaseContext>, _key: ObjectKey) -> ReconcileResult {
     let period = SignedDuration::try_from(context.options.legacy_token_clean_up_period)
         .unwrap_or(SignedDuration::MAX);
-    clean(context.client(), Clock { now: Timestamp::now(), period }).await?;
-    Ok(Some(PERIOD))
+    clean_up_tokens(context.client(), Expiry { now: Timestamp::now(), period }).await?;
+    Ok(Some(CLEAN_UP_INTERVAL))
 }
 
-async fn clean(client: &Client, clock: Clock) -> Result<(), Error> {
+async fn clean_up_tokens(client: &Client, expiry: Expiry) -> Result<(), Error> {
     let tracking: TrackingConfigMap =
         match client.get(CONFIG_MAPS, TRACKING_NAMESPACE, TRACKING_CONFIG_MAP).await {
             Err(error) if error.is_not_found() => return Ok(()),
-            found => found?,
+            result => result?,
         };
-    if !clock.has_tracked_since(&tracking.data.since) {
+    if !expiry.has_tracked_since(&tracking.data.since) {
         return Ok(());
     }
-    let tokens: Vec<Bare> = all(client, SECRETS, "", &format!("type={TYPE}")).await?;
-    let accounts: Vec<ServiceAccount> =
-        if tokens.is_empty() { Vec::new() } else { all(client, SERVICE_ACCOUNTS, "", "").await? };
+    let tokens: Vec<PartialObjectMetadata> =
+        list_all(client, SECRETS, "", &format!("type={TOKEN_SECRET_TYPE}")).await?;
+    let service_accounts: Vec<ServiceAccount> = if tokens.is_empty() {
+        Vec::new()
+    } else {
+        list_all(client, SERVICE_ACCOUNTS, "", "").await?
+    };
     let key = |meta: &Meta| (meta.namespace.clone(), meta.name.clone());
-    let accounts = accounts.into_iter().map(|account| (key(&account.metadata), account)).collect();
+    let service_accounts = service_accounts
+        .into_iter()
+        .map(|service_account| (key(&service_account.metadata), service_account))
+        .collect();
     let mut pods: BTreeMap<String, Vec<PodSecrets>> = BTreeMap::new();
-    for Bare { metadata: secret } in &tokens {
-        let account = account_of(secret, &accounts);
+    for PartialObjectMetadata { metadata: secret } in &tokens {
+        let service_account = find_service_account(secret, &service_accounts);
         // List pods only if the Secret meets all other criteria.
-        if clock.decide(secret, account, false).is_none() {
+        if expiry.decide(secret, service_account, false).is_none() {
             continue;
         }
         let namespace = secret.namespace.as_str();
         if !pods.contains_key(namespace) {
-            pods.insert(namespace.to_owned(), all(client, PODS, namespace, "").await?);
+            pods.insert(namespace.to_owned(), list_all(client, PODS, namespace, "").await?);
         }
         let mounted =
             pods[namespace].iter().any(|pod| pod.secret_names().contains(secret.name.as_str()));
-        if let Some(action) = clock.decide(secret, account, mounted) {
-            act(client, secret, action).await?;
+        if let Some(action) = expiry.decide(secret, service_account, mounted) {
+            apply_action(client, secret, action).await?;
         }
     }
     Ok(())
 }
 
-async fn act(client: &Client, secret: &Meta, action: Action) -> Result<(), Error> {
+async fn apply_action(client: &Client, secret: &Meta, action: Action) -> Result<(), Error> {
     let namespace = secret.namespace.as_str();
     let name = secret.name.as_str();
     match action {
-        Action::Mark(day) => {
+        Action::Invalidate(day) => {
             tracing::info!(namespace, name, "invalidating unused legacy ServiceAccount token");
             let labels = json!({ INVALID_SINCE: day.to_string() });
             let patch =
@@ -200,7 +209,7 @@ async fn act(client: &Client, secret: &Meta, action: Action) -> Result<(), Error
             tracing::info!(namespace, name, "deleting unused legacy ServiceAccount token");
             // Delete only the version that was checked: the token may have been used or unmarked
             // since.
-            let options = only_version(&secret.uid, &secret.resource_version);
+            let options = delete_options_for_version(&secret.uid, &secret.resource_version);
             match client.delete(SECRETS, namespace, name, &options).await {
                 Err(error) if error.is_conflict() => Ok(()),
                 deleted => ignore_not_found(deleted),
@@ -210,15 +219,16 @@ async fn act(client: &Client, secret: &Meta, action: Action) -> Result<(), Error
 }
 
 /// Collects all pages of a list.
-async fn all<T: DeserializeOwned>(
+async fn list_all<T: DeserializeOwned>(
     client: &Client,
     key: ResourceKey,
     namespace: &str,
     field_selector: &str,
 ) -> Result<Vec<T>, Error> {
-    let mut found = Vec::new();
-    pagination::each(client, key, namespace, field_selector, |object| found.push(object)).await?;
-    Ok(found)
+    let mut objects = Vec::new();
+    pagination::for_each(client, key, namespace, field_selector, |object| objects.push(object))
+        .await?;
+    Ok(objects)
 }
 
 #[cfg(test)]
@@ -229,11 +239,11 @@ mod tests {
     use super::*;
 
     fn metadata(object: &Value) -> Meta {
-        Bare::deserialize(object).unwrap().metadata
+        PartialObjectMetadata::deserialize(object).unwrap().metadata
     }
 
-    fn clock() -> Clock {
-        Clock {
+    fn expiry() -> Expiry {
+        Expiry {
             now: "2026-06-15T12:00:00Z".parse().unwrap(),
             period: SignedDuration::from_hours(365 * 24),
         }
@@ -250,7 +260,7 @@ mod tests {
         })
     }
 
-    fn account() -> ServiceAccount {
+    fn service_account() -> ServiceAccount {
         serde_json::from_value(
             json!({"metadata": {"name": "builder", "uid": "1"}, "secrets": [{"name": "s"}]}),
         )
@@ -259,17 +269,18 @@ mod tests {
 
     #[test]
     fn unused_token_is_invalidated_after_a_year_and_deleted_after_another() {
-        let decide =
-            |labels: Value| clock().decide(&metadata(&secret(labels)), Some(&account()), false);
-        let mark = Some(Action::Mark("2026-06-15".parse().unwrap()));
+        let decide = |labels: Value| {
+            expiry().decide(&metadata(&secret(labels)), Some(&service_account()), false)
+        };
+        let invalidate = Some(Action::Invalidate("2026-06-15".parse().unwrap()));
         for (labels, expected) in [
-            (json!({}), mark.clone()),
-            (json!({LAST_USED: "2025-06-14"}), mark.clone()),
+            (json!({}), invalidate.clone()),
+            (json!({LAST_USED: "2025-06-14"}), invalidate.clone()),
             (json!({LAST_USED: "2025-06-15"}), None),
             (json!({LAST_USED: "yesterday"}), None),
             (json!({INVALID_SINCE: "2025-06-14"}), Some(Action::Delete)),
             (json!({INVALID_SINCE: "2025-06-15"}), None),
-            (json!({INVALID_SINCE: "once"}), mark),
+            (json!({INVALID_SINCE: "once"}), invalidate),
             (json!({INVALID_SINCE: "2024-01-01", LAST_USED: "2026-06-01"}), None),
         ] {
             assert_eq!(decide(labels.clone()), expected, "{labels}");
@@ -278,35 +289,45 @@ mod tests {
 
     #[test]
     fn recent_mounted_terminating_and_manual_tokens_are_kept() {
-        let stays = |secret: &Value, account: Option<&ServiceAccount>, mounted| {
-            assert_eq!(clock().decide(&metadata(secret), account, mounted), None, "{secret}");
+        let assert_kept = |secret: &Value, service_account: Option<&ServiceAccount>, mounted| {
+            assert_eq!(
+                expiry().decide(&metadata(secret), service_account, mounted),
+                None,
+                "{secret}"
+            );
         };
         let old = secret(json!({}));
-        stays(&old, Some(&account()), true);
-        stays(&old, Some(&ServiceAccount { secrets: Vec::new(), ..account() }), false);
-        stays(&old, None, false);
+        assert_kept(&old, Some(&service_account()), true);
+        assert_kept(
+            &old,
+            Some(&ServiceAccount { secrets: Vec::new(), ..service_account() }),
+            false,
+        );
+        assert_kept(&old, None, false);
         let mut young = old.clone();
         young["metadata"]["creationTimestamp"] = json!("2025-06-15T12:00:00Z");
-        stays(&young, Some(&account()), false);
-        let mut leaving = old;
-        leaving["metadata"]["deletionTimestamp"] = json!("2026-06-15T00:00:00Z");
-        stays(&leaving, Some(&account()), false);
+        assert_kept(&young, Some(&service_account()), false);
+        let mut terminating = old;
+        terminating["metadata"]["deletionTimestamp"] = json!("2026-06-15T00:00:00Z");
+        assert_kept(&terminating, Some(&service_account()), false);
     }
 
     #[test]
     fn clean_up_requires_a_full_period_of_tracking() {
-        assert!(clock().has_tracked_since("2025-06-14"));
-        assert!(!clock().has_tracked_since("2025-06-15"));
-        assert!(!clock().has_tracked_since(""));
+        assert!(expiry().has_tracked_since("2025-06-14"));
+        assert!(!expiry().has_tracked_since("2025-06-15"));
+        assert!(!expiry().has_tracked_since(""));
     }
 
     #[test]
     fn secret_matches_service_account_by_name_and_uid() {
-        let accounts = BTreeMap::from([(("a".to_owned(), "builder".to_owned()), account())]);
+        let service_accounts =
+            BTreeMap::from([(("a".to_owned(), "builder".to_owned()), service_account())]);
         let with = |uid: &str| {
             let mut secret = secret(json!({}));
-            secret["metadata"]["annotations"] = json!({ACCOUNT_NAME: "builder", ACCOUNT_UID: uid});
-            account_of(&metadata(&secret), &accounts).is_some()
+            secret["metadata"]["annotations"] =
+                json!({SERVICE_ACCOUNT_NAME: "builder", SERVICE_ACCOUNT_UID: uid});
+            find_service_account(&metadata(&secret), &service_accounts).is_some()
         };
         assert_eq!((with("1"), with(""), with("2")), (true, true, false));
     }

@@ -14,7 +14,7 @@ use super::{
     histogram::{Histogram, Stored},
     history::Usage,
 };
-use crate::model::second;
+use crate::model::truncate_to_seconds;
 
 const VERSION: &str = "v3";
 
@@ -34,9 +34,9 @@ struct Status {
 pub fn store(usage: &Usage, settings: &Settings) -> Value {
     json!(Status {
         version: VERSION.to_owned(),
-        last_update_time: Some(second(usage.last_seen)),
-        first_sample_start: usage.span.map(|(first, _)| second(first)),
-        last_sample_start: usage.span.map(|(_, last)| second(last)),
+        last_update_time: Some(truncate_to_seconds(usage.last_seen)),
+        first_sample_start: usage.span.map(|(first, _)| truncate_to_seconds(first)),
+        last_sample_start: usage.span.map(|(_, last)| truncate_to_seconds(last)),
         total_samples_count: usage.samples,
         cpu_histogram: usage.histogram(Resource::Cpu, settings).store(),
         memory_histogram: usage.histogram(Resource::Memory, settings).store(),

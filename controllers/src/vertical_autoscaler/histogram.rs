@@ -41,7 +41,7 @@ impl Histogram {
         let decay = |from: Timestamp, to: Timestamp| {
             (from.duration_since(to).as_secs_f64() / half_life.as_secs_f64()).exp2()
         };
-        let at = crate::model::second(at);
+        let at = crate::model::truncate_to_seconds(at);
         if at > self.reference {
             let factor = decay(self.reference, at);
             self.weights.values_mut().for_each(|weight| *weight *= factor);

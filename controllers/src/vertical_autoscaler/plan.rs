@@ -173,7 +173,7 @@ fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
 impl Pod {
     /// Whether the pod counts as a replica.
     pub fn is_active(&self) -> bool {
-        !self.metadata.is_deleted()
+        !self.metadata.is_terminating()
             && !matches!(self.status.phase, PodPhase::Succeeded | PodPhase::Failed)
     }
 

@@ -24,7 +24,7 @@ use crate::{
     conditional_write::write_status,
     model::{Condition, ConditionStatus, Container, Meta, Pod, PodPhase, conditions},
     pagination,
-    run::{Reconciled, ignore_not_found},
+    run::{ReconcileResult, ignore_not_found},
 };
 
 const POD_METRICS: ResourceKey = ResourceKey {
@@ -61,7 +61,7 @@ struct Checkpoint {
 }
 
 /// Runs one round for one autoscaler.
-pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
+pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResult {
     let Some(autoscaler) = controller.autoscalers.get(&key.namespace, &key.name) else {
         controller.histories.lock().remove(&key);
         controller.warnings.lock().remove(&key);
@@ -290,7 +290,7 @@ async fn read_checkpoints(
     // NotFound means that the checkpoint CRD is absent. Ignore it here, because a failed checkpoint
     // write records a warning.
     ignore_not_found(
-        pagination::each(
+        pagination::for_each(
             controller.context.client(),
             CHECKPOINTS,
             &metadata.namespace,

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{Context, Controller};
 use crate::{
     model::Workload,
-    run::{Queue, Reconciled, ignore_not_found},
+    run::{Queue, ReconcileResult, ignore_not_found},
 };
 
 const RECOMMENDER: &str = "vpa-recommender";
@@ -86,7 +86,7 @@ fn recommender_name(container: &Value) -> Option<&str> {
 }
 
 /// Creates, updates or deletes the standby ConfigMap.
-pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reconciled {
+pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> ReconcileResult {
     let client = controller.context.client();
     let (namespace, name) = STANDBY_CONFIG_MAP;
     let current = match client.get::<Value>(CONFIG_MAPS, namespace, name).await {

@@ -30,7 +30,7 @@ use super::{
     plan::{self, Method, Pod, Update},
     pods,
 };
-use crate::run::Reconciled;
+use crate::run::ReconcileResult;
 
 /// How long evictions pause after a replacement pod did not get the recommended resources. The
 /// pause ends early if the recommendation or the autoscaler's spec changes.
@@ -54,7 +54,7 @@ fn recommendation(autoscaler: &Autoscaler) -> (i64, Vec<Amounts>) {
 }
 
 /// Runs one round for one autoscaler.
-pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Reconciled {
+pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResult {
     let Some(autoscaler) = controller.autoscalers.get(&key.namespace, &key.name) else {
         controller.evictions.lock().remove(&key);
         return Ok(None);

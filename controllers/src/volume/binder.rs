@@ -24,7 +24,7 @@ use crate::{
     context::context,
     model::Pod,
     pod_control::reference,
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads claims, volumes, storage_classes, pods);
@@ -45,7 +45,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let add = Arc::clone(&queue);
     // Enqueue only the claims that this volume could satisfy, because thousands of unrelated claims
     // may be pending.
-    context.volumes.on_version(move |volume| match &volume.spec.claim_ref {
+    context.volumes.on_old_and_new(move |volume| match &volume.spec.claim_ref {
         Some(claim) => add.add(ObjectKey::new(claim.namespace.clone(), claim.name.clone())),
         None => {
             let claims = all.claims.list();
@@ -63,7 +63,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    context.storage_classes.on_version(move |class| {
+    context.storage_classes.on_old_and_new(move |class| {
         let claims = all.claims.list();
         // Also enqueue claims without a class, because the changed class may be their default.
         let concerns = |claim: &&Arc<Claim>| {
@@ -98,7 +98,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         };
         let first =
             change.new.iter().filter(|pod| change.old.is_none() && pod.spec.node_name.is_empty());
-        first.flat_map(|pod| pod.claims()).filter(waits).for_each(|claim| add.add(claim));
+        first.flat_map(|pod| pod.pvc_keys()).filter(waits).for_each(|claim| add.add(claim));
     });
     let context = Arc::clone(context);
     let taken = Arc::<Taken>::default();
@@ -159,7 +159,7 @@ pub fn start_volumes(
     run::enqueue_changed(&context.volumes, &queue);
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    context.claims.on_version(move |claim| {
+    context.claims.on_old_and_new(move |claim| {
         let meta = &claim.metadata;
         if !claim.spec.volume_name.is_empty() {
             add.add(ObjectKey::new("", claim.spec.volume_name.clone()));
@@ -179,7 +179,11 @@ fn requests_expansion(claim: &Claim, before: Option<&Claim>) -> bool {
         && requested(claim) > quantity(&claim.status["capacity"])
 }
 
-async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKey) -> Reconciled {
+async fn reconcile_claim(
+    context: Arc<Context>,
+    taken: Arc<Taken>,
+    key: ObjectKey,
+) -> ReconcileResult {
     let Some(claim) = context.claims.get(&key.namespace, &key.name) else { return Ok(None) };
     let (step, _hold, others_hold) = decide(&context, &claim, &taken);
     // A volume that was reserved for another claim may become free again.
@@ -277,7 +281,7 @@ async fn reconcile_claim(context: Arc<Context>, taken: Arc<Taken>, key: ObjectKe
 /// An event message that names the claim's unscheduled pods; `None` if there are none.
 fn waiting_for(pods: &[Arc<Pod>]) -> Option<String> {
     let waits = |pod: &&Arc<Pod>| {
-        pod.spec.node_name.is_empty() && !pod.has_ended() && !pod.metadata.is_deleted()
+        pod.spec.node_name.is_empty() && !pod.is_terminal() && !pod.metadata.is_terminating()
     };
     let mut names: Vec<&str> =
         pods.iter().filter(waits).map(|pod| pod.metadata.name.as_str()).collect();
@@ -355,7 +359,7 @@ async fn bind(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &fresh.metadata, &fresh.status, &want).await
 }
 
-async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
+async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> ReconcileResult {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let claim = match &volume.spec.claim_ref {
         // The claim cache may be ahead of or behind the volume cache, so confirm a missing claim
@@ -442,7 +446,8 @@ mod tests {
                 && claim["metadata"]["annotations"][PROVISIONER[0]] == "example.com/disk"
         };
         let claims = ("v1/persistentvolumeclaims", "n/c");
-        testing::work_until_changed(&[start], [claim, class], [], claims, is_provided_for).await;
+        testing::run_until_object_matches(&[start], [claim, class], [], claims, is_provided_for)
+            .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -469,7 +474,7 @@ mod tests {
             claim["status"]["phase"] == "Bound"
                 && claim["status"]["currentVolumeAttributesClassName"] == "gold"
         };
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             [claim, volume],
             [],
@@ -501,7 +506,7 @@ mod tests {
         };
         let objects = [volume("first"), volume("second"), claim("a"), claim("b")];
         let is_taken = |volume: &Value| volume["spec"]["claimRef"].is_object();
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start],
             objects,
             [],
@@ -542,7 +547,7 @@ mod tests {
             "metadata": {"name": "c", "namespace": "n", "annotations": {BIND_COMPLETED: "yes"}},
         });
         let is_bound = |claim: &Value| claim["status"]["phase"] == "Bound";
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             BOTH,
             [claim],
             [],
@@ -571,7 +576,7 @@ mod tests {
             volume["spec"]["claimRef"] == json!({"namespace": "n", "name": "c"})
                 && volume["status"]["phase"] == "Available"
         };
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start_volumes],
             [claim, volume],
             [],

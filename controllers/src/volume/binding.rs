@@ -123,7 +123,7 @@ fn mismatches(volume: &Volume, claim: &Claim) -> impl Iterator<Item = Mismatch> 
     let [attributes, wanted_attributes] =
         attributes.map(|class| class.as_deref().unwrap_or_default());
     let all = [
-        (Mismatch::Terminating, volume.metadata.is_deleted()),
+        (Mismatch::Terminating, volume.metadata.is_terminating()),
         (Mismatch::Size, quantity(&have.capacity) < quantity(&want.resources["requests"])),
         (Mismatch::Class, class(&volume.metadata, &have.storage_class_name) != class_of(claim)),
         (Mismatch::Attributes, attributes != wanted_attributes),

@@ -26,12 +26,12 @@ use super::{
     protection::{protect, write},
 };
 use crate::{
-    conditional_write::{only_version, write_status},
+    conditional_write::{delete_options_for_version, write_status},
     context::context,
     model::{ConditionStatus, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
-    run::{self, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
 context!(Context reads claims, volumes, storage_classes, nodes);
@@ -62,7 +62,7 @@ pub fn start_volumes(
     run::enqueue_changed(&context.volumes, &queue);
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    context.claims.on_version(move |claim| {
+    context.claims.on_old_and_new(move |claim| {
         all.volumes
             .for_claim(&claim.metadata)
             .iter()
@@ -150,7 +150,7 @@ async fn grow(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
     write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
 }
 
-async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(claim) = context.claims.get(&key.namespace, &key.name) else { return Ok(None) };
     if let Some(volume) = context.volumes.get("", &claim.spec.volume_name) {
         return grow(&context, &claim, &volume).await.map(|()| None);
@@ -159,7 +159,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
     let name = format!("pvc-{}", claim.metadata.uid);
     let is_waiting = meta.annotation(PROVISIONER[0]) == NAME
         && claim.spec.volume_name.is_empty()
-        && !meta.is_deleted();
+        && !meta.is_terminating();
     let class = claim
         .spec
         .storage_class_name
@@ -240,7 +240,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> Reconciled {
 }
 
 /// Removes the selected-node annotation, so that the scheduler chooses a node again.
-async fn refuse_node(context: &Context, claim: &Claim) -> Reconciled {
+async fn refuse_node(context: &Context, claim: &Claim) -> ReconcileResult {
     let meta = &claim.metadata;
     let patch = Patch::Merge(
         json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }),
@@ -292,7 +292,7 @@ fn step(volume: &Volume) -> Step {
     let meta = &volume.metadata;
     let phase = &volume.status["phase"];
     let is_passing = volume.spec.persistent_volume_reclaim_policy == "Delete";
-    match meta.is_deleted() {
+    match meta.is_terminating() {
         _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
         false if is_passing && phase == "Released" => Step::Delete,
         true if phase != "Bound" && meta.has_finalizer(FINALIZER) => {
@@ -317,7 +317,7 @@ fn is_released(context: &VolumeContext, volume: &Volume) -> bool {
     })
 }
 
-async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconciled {
+async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> ReconcileResult {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let meta = &volume.metadata;
     match step(&volume) {
@@ -325,7 +325,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
         Step::Delete if !is_released(&context, &volume) => Ok(None),
         Step::Delete => {
             // Use preconditions, because the reclaim policy may just have changed to `Retain`.
-            let options = only_version(&meta.uid, &meta.resource_version);
+            let options = delete_options_for_version(&meta.uid, &meta.resource_version);
             ignore_not_found(
                 context.client().delete(PERSISTENT_VOLUMES, "", &key.name, &options).await,
             )
@@ -395,7 +395,7 @@ mod tests {
         let documents = [("/api/v1/nodes/a/proxy/localVolumes/pvc-u", full)];
         let is_free = |claim: &Value| claim["metadata"]["annotations"].get(SELECTED_NODE).is_none();
         let claims = ("v1/persistentvolumeclaims", "n/c");
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             &[start_claims],
             [node, class, claim],
             documents,
@@ -418,7 +418,7 @@ mod tests {
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
                 "metadata": {"name": "c", "namespace": "n", "uid": "new"}});
             let time = std::time::Duration::from_secs(1);
-            testing::requests_within(
+            testing::count_requests(
                 &[start_volumes],
                 [volume, claim],
                 [],
@@ -445,9 +445,12 @@ mod tests {
                 "claimRef": {"namespace": "n", "name": "c", "uid": "old"},
             },
         });
-        let options =
-            testing::first_sent(&[start_volumes], [volume], "DELETE /api/v1/persistentvolumes/v")
-                .await;
+        let options = testing::first_request_body(
+            &[start_volumes],
+            [volume],
+            "DELETE /api/v1/persistentvolumes/v",
+        )
+        .await;
         assert_eq!(options["preconditions"], json!({"uid": "u", "resourceVersion": "1"}));
     }
 

@@ -25,7 +25,7 @@ use crate::{
     model::{ConditionStatus, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
-    run::{self, Reconciled},
+    run::{self, ReconcileResult},
 };
 
 context!(Context reads claims, volumes, nodes);
@@ -68,7 +68,7 @@ fn is_ready(node: &Node) -> bool {
     node.condition(condition_type::READY).is_some_and(|ready| ready.status == ConditionStatus::True)
 }
 
-async fn reconcile(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let provisioned_on =
         Some(volume.metadata.annotation(NODE_ANNOTATION)).filter(|node| !node.is_empty());

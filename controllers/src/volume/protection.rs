@@ -18,7 +18,7 @@ use crate::{
     context::{BaseContext, context},
     model::{Meta, Pod, Volume as PodVolume},
     pod_control::Owner,
-    run::{self, Reconciled, ignore_not_found},
+    run::{self, ReconcileResult, ignore_not_found},
     volume::{Claim, Volume},
 };
 
@@ -39,11 +39,11 @@ const REQUEUE_DELAY: Duration = Duration::from_secs(10);
 pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>> {
     let has = meta.has_finalizer(finalizer);
     let mut finalizers = meta.finalizers.clone();
-    if !meta.is_deleted() && !has {
+    if !meta.is_terminating() && !has {
         finalizers.push(finalizer.to_owned());
         return Some(finalizers);
     }
-    (meta.is_deleted() && has && !in_use).then(|| {
+    (meta.is_terminating() && has && !in_use).then(|| {
         finalizers.retain(|name| name != finalizer);
         finalizers
     })
@@ -76,7 +76,7 @@ impl From<User> for Pod {
 /// Whether a pod that names a claim still needs it.
 fn holds(pod: &Pod, claim: &Meta) -> bool {
     let is_shut_down =
-        pod.metadata.is_deleted() && pod.metadata.deletion_grace_period_seconds == Some(0);
+        pod.metadata.is_terminating() && pod.metadata.deletion_grace_period_seconds == Some(0);
     let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
         // A pod that is shut down does not protect its own ephemeral claim, or foreground deletion
         // of the pod would deadlock.
@@ -108,9 +108,9 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     });
     let all = Arc::clone(context);
     let add = Arc::clone(&queue);
-    context.pods.on_version(move |pod| {
+    context.pods.on_old_and_new(move |pod| {
         let mut claims =
-            pod.claims().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
+            pod.pvc_keys().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
         if claims.any(|claim| wants_work(&claim)) {
             add.add(of(&pod.metadata.namespace));
         }
@@ -118,16 +118,16 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
     run::controller(context, &queue, "pvc_protection", cancel, reconcile_claims)
 }
 
-async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let mut changes = Vec::new();
     let mut again = None;
     for claim in context.claims.in_namespace(&key.namespace) {
         let meta = &claim.metadata;
-        let in_use =
-            meta.is_deleted() && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
+        let in_use = meta.is_terminating()
+            && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
         changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
     }
-    if changes.iter().any(|(claim, _)| claim.metadata.is_deleted()) {
+    if changes.iter().any(|(claim, _)| claim.metadata.is_terminating()) {
         // Bypass the cache: overlooking a newly scheduled pod would allow its claim, and so its
         // data, to be deleted.
         let pods = context
@@ -138,12 +138,12 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> Reconciled {
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
         let mut users: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
         pods.iter().for_each(|pod| {
-            pod.claims().for_each(|claim| users.entry(claim).or_default().push(pod))
+            pod.pvc_keys().for_each(|claim| users.entry(claim).or_default().push(pod))
         });
         let all = changes.len();
         changes.retain(|(claim, _)| {
             let meta = &claim.metadata;
-            !meta.is_deleted()
+            !meta.is_terminating()
                 || !users
                     .get(&meta.key())
                     .is_some_and(|pods| pods.iter().any(|pod| holds(pod, meta)))
@@ -194,11 +194,11 @@ pub fn start_classes(
     let queue = run::queue("volumeattributesclass_protection");
     run::enqueue_changed(&context.attributes_classes, &queue);
     let add = Arc::clone(&queue);
-    context.claims.on_version(move |claim| {
+    context.claims.on_old_and_new(move |claim| {
         classes_of_claim(claim).for_each(|class| add.add(ObjectKey::new("", class)))
     });
     let add = Arc::clone(&queue);
-    context.volumes.on_version(move |volume| {
+    context.volumes.on_old_and_new(move |volume| {
         class_of_volume(volume).into_iter().for_each(|class| add.add(ObjectKey::new("", class)))
     });
     run::controller(
@@ -211,7 +211,7 @@ pub fn start_classes(
                 return Ok(None);
             };
             let meta = &class.metadata;
-            let in_use = meta.is_deleted()
+            let in_use = meta.is_terminating()
                 && is_class_used(&key.name, &context.claims.list(), &context.volumes.list());
             write(&context, VOLUME_ATTRIBUTES_CLASSES, meta, protect(meta, CLASS, in_use))
                 .await
@@ -286,9 +286,9 @@ pub fn start_ephemeral(
     run::controller(context, &queue, "ephemeral_volume", cancel, reconcile_ephemeral)
 }
 
-async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconciled {
+async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(pod) =
-        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_deleted())
+        context.pods.get(&key.namespace, &key.name).filter(|pod| !pod.metadata.is_terminating())
     else {
         return Ok(None);
     };
@@ -387,7 +387,7 @@ mod tests {
             )];
             let claim = [claim.clone()];
             let path = "/api/v1/namespaces/n/persistentvolumeclaims/c";
-            testing::requests_within(&[start_claims], claim, pods, Duration::from_secs(1), path)
+            testing::count_requests(&[start_claims], claim, pods, Duration::from_secs(1), path)
                 .await
         };
         assert_eq!(written("x").await, 0);
@@ -483,7 +483,7 @@ mod tests {
         }
         const BOTH: &[run::Start<Context>] = &[start_ephemeral, collect];
         let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             BOTH,
             recreated_pod(),
             [],

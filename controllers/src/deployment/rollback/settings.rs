@@ -13,7 +13,7 @@ const DEFAULT_STABILIZATION: u32 = 60;
 pub struct Settings {
     /// Seconds for which all pods of a revision must stay ready, without a restart, before it is
     /// good.
-    pub stabilization: i64,
+    pub stabilization_seconds: i64,
 }
 
 /// The result of [`Settings::parse`].
@@ -52,7 +52,7 @@ impl Settings {
             errors.push(format!("{STABILIZATION} has no effect without {ENABLED}: \"true\""));
         }
         ParsedSettings {
-            settings: enabled.then_some(Self { stabilization: seconds.into() }),
+            settings: enabled.then_some(Self { stabilization_seconds: seconds.into() }),
             errors,
         }
     }

@@ -17,12 +17,11 @@ use prometheus_client::{
 use serde_json::{Value, json};
 
 use super::{
-    CONDITION, Settings,
-    health::{self, Attempts, Failure},
-    marks,
+    CONDITION, Settings, annotations,
+    health::{self, CreateAttempts, Failure},
 };
 use crate::{
-    deployment::{Context, HASH, revision, rollout::patch_set},
+    deployment::{Context, POD_TEMPLATE_HASH, revision, rollout::patch_replica_set},
     indexers,
     model::{Condition, ConditionStatus, Pod, Workload},
     pod_control::Owner,
@@ -30,7 +29,7 @@ use crate::{
 };
 
 /// Interval between checks of a revision that is not good yet.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of pods, oldest first, whose events are listed in one check.
 const INSPECTED_PODS_MAX: usize = 3;
 
@@ -58,22 +57,24 @@ pub async fn reconcile(
     old: &[Arc<Workload>],
 ) -> Result<Option<Duration>, Error> {
     let Some(settings) = Settings::parse(&deployment.metadata).settings else { return Ok(None) };
-    if let Some(target) = super::target(old).filter(|_| super::is_on_probation(deployment, new)) {
+    if let Some(target) =
+        super::target(old).filter(|_| super::is_rollback_candidate(deployment, new))
+    {
         let mut pods = indexers::owned(&context.pods, &new.metadata);
         pods.retain(|pod| pod.is_active());
         pods.sort_by_key(|pod| pod.metadata.creation_timestamp);
-        let attempts = attempts(context, &pods).await;
+        let attempts = count_create_attempts(context, &pods).await;
         if let Some(failure) =
-            super::failure(deployment, new, &pods, &attempts, settings, Timestamp::now())
+            super::find_failure(deployment, new, &pods, &attempts, settings, Timestamp::now())
         {
             ignore_not_found(roll_back(context, deployment, new, target, failure).await)?;
         }
     }
-    Ok((!marks::is_good(new) && deployment.spec.replicas > 0).then_some(POLL))
+    Ok((!annotations::is_good(new) && deployment.spec.replicas > 0).then_some(POLL_INTERVAL))
 }
 
-async fn attempts(context: &Context, pods: &[Arc<Pod>]) -> Attempts {
-    let mut attempts = Attempts::new();
+async fn count_create_attempts(context: &Context, pods: &[Arc<Pod>]) -> CreateAttempts {
+    let mut attempts = CreateAttempts::new();
     for meta in pods
         .iter()
         .filter(|pod| health::is_retrying(pod))
@@ -107,17 +108,19 @@ async fn roll_back(
 ) -> Result<(), Error> {
     // Set the annotation first, so that a crash cannot leave a rollback without the marker that
     // prevents a second one.
-    if marks::failed_as(new).is_none() {
-        patch_set(
+    if annotations::failed_revision(new).is_none() {
+        patch_replica_set(
             context,
             new,
-            json!({ "metadata": { "annotations": { marks::FAILED: revision(new).to_string() } } }),
+            json!({
+                "metadata": { "annotations": { annotations::FAILED: revision(new).to_string() } },
+            }),
         )
         .await?;
     }
     let mut template = target.spec.template.clone();
     if let Some(labels) = template.pointer_mut("/metadata/labels").and_then(Value::as_object_mut) {
-        labels.remove(HASH);
+        labels.remove(POD_TEMPLATE_HASH);
     }
     // A concurrent edit makes the `test` operation fail, so it is never overwritten.
     let client = context.client();
@@ -126,7 +129,7 @@ async fn roll_back(
         { "op": "test", "path": "/metadata/resourceVersion", "value": meta.resource_version },
         { "op": "replace", "path": "/spec/template", "value": template },
     ]);
-    let changed: Workload =
+    let updated: Workload =
         client.patch(DEPLOYMENTS, &meta.namespace, &meta.name, None, Patch::Json(patch)).await?;
     let message = format!(
         "Rolled back from revision {} to revision {}: {}",
@@ -141,7 +144,7 @@ async fn roll_back(
         CONDITION,
         message.clone(),
     );
-    let mut conditions = changed.status.conditions;
+    let mut conditions = updated.status.conditions;
     Condition::set(
         &mut conditions,
         CONDITION,
@@ -150,7 +153,7 @@ async fn roll_back(
         message,
         Timestamp::now(),
     );
-    let version = &changed.metadata.resource_version;
+    let version = &updated.metadata.resource_version;
     let patch = Patch::Merge(json!({
         "metadata": { "resourceVersion": version },
         "status": { "conditions": conditions },

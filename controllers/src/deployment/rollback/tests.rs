@@ -6,13 +6,13 @@
 use serde_json::{Value, json};
 
 use super::{
-    marks::{AVAILABLE, FAILED, GOOD},
+    annotations::{AVAILABLE, FAILED, GOOD},
     settings::{ENABLED, STABILIZATION},
     *,
 };
 use crate::{deployment::REVISION, model::ConditionStatus};
 
-const SETTINGS: Settings = Settings { stabilization: 60 };
+const SETTINGS: Settings = Settings { stabilization_seconds: 60 };
 
 fn ago(seconds: i64) -> Timestamp {
     Timestamp::from_second(1000 - seconds).unwrap()
@@ -27,16 +27,18 @@ fn deployment(annotations: &Value) -> Workload {
     .unwrap()
 }
 
-fn set(number: i64, marks: &[(&str, &str)]) -> Arc<Workload> {
+fn set(revision_number: i64, annotations: &[(&str, &str)]) -> Arc<Workload> {
     let mut set = json!({
         "metadata": {
-            "name": format!("web-{number}"),
-            "annotations": {REVISION: number.to_string()},
+            "name": format!("web-{revision_number}"),
+            "annotations": {REVISION: revision_number.to_string()},
         },
         "spec": {"replicas": 2},
         "status": {"availableReplicas": 2},
     });
-    marks.iter().for_each(|(name, value)| set["metadata"]["annotations"][name] = json!(value));
+    annotations
+        .iter()
+        .for_each(|(name, value)| set["metadata"]["annotations"][name] = json!(value));
     Arc::new(serde_json::from_value(set).unwrap())
 }
 
@@ -75,8 +77,8 @@ fn on_lost_node() -> Pod {
 }
 
 fn reason(deployment: &Workload, pod: Pod, attempts: i64) -> String {
-    let attempts = Attempts::from([("p".to_owned(), attempts)]);
-    failure(deployment, &set(3, &[]), &[Arc::new(pod)], &attempts, SETTINGS, ago(0))
+    let attempts = CreateAttempts::from([("p".to_owned(), attempts)]);
+    find_failure(deployment, &set(3, &[]), &[Arc::new(pod)], &attempts, SETTINGS, ago(0))
         .map(|failure| failure.reason)
         .unwrap_or_default()
 }
@@ -84,7 +86,7 @@ fn reason(deployment: &Workload, pod: Pod, attempts: i64) -> String {
 #[test]
 fn a_revision_is_good_only_after_the_stabilization_time() {
     let mark = |set: &Workload, replicas, second: Pod| {
-        next_mark(
+        next_health_annotation(
             set,
             replicas,
             &[Arc::new(pod(&running(500), true, 500)), Arc::new(second)],
@@ -186,7 +188,7 @@ fn creation_attempts_are_counted_per_container_excluding_backoff_events() {
 
 #[test]
 fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
-    let late = |name: &str| {
+    let timed_out = |name: &str| {
         let mut deployment = deployment(&json!({}));
         let message = format!("ReplicaSet \"{name}\" has timed out progressing.");
         deployment.status.conditions = serde_json::from_value(json!([{
@@ -197,9 +199,9 @@ fn exceeded_progress_deadline_fails_revision_unless_caused_by_node_loss() {
         .unwrap();
         deployment
     };
-    assert_eq!(reason(&late("web-3"), Pod::default(), 0), "ProgressDeadlineExceeded");
-    assert_eq!(reason(&late("web-2"), Pod::default(), 0), "");
-    assert_eq!(reason(&late("web-3"), on_lost_node(), 0), "");
+    assert_eq!(reason(&timed_out("web-3"), Pod::default(), 0), "ProgressDeadlineExceeded");
+    assert_eq!(reason(&timed_out("web-2"), Pod::default(), 0), "");
+    assert_eq!(reason(&timed_out("web-3"), on_lost_node(), 0), "");
 }
 
 #[test]
@@ -216,36 +218,36 @@ fn rollback_targets_and_retains_the_last_good_revision() {
     let targets = [0, 2, 3].map(|first| target(&old[first..]).map(|set| revision(set)));
     assert_eq!(targets, [Some(2), Some(3), None]);
 
-    let kept = |enabled: &str, new: &Workload| -> Vec<_> {
-        retained(&deployment(&json!({ENABLED: enabled})), Some(new), &old)
+    let retained_revisions = |enabled: &str, new: &Workload| -> Vec<_> {
+        retained_replica_sets(&deployment(&json!({ENABLED: enabled})), Some(new), &old)
             .into_iter()
             .map(|set| revision(set))
             .collect()
     };
-    assert_eq!(kept("true", &set(6, &available)), [2, 4]);
-    assert_eq!(kept("true", &set(6, &good)), [4]);
-    assert!(kept("false", &set(6, &available)).is_empty());
+    assert_eq!(retained_revisions("true", &set(6, &available)), [2, 4]);
+    assert_eq!(retained_revisions("true", &set(6, &good)), [4]);
+    assert!(retained_revisions("false", &set(6, &available)).is_empty());
 }
 
 #[test]
 fn good_reapplied_paused_and_unobserved_revisions_are_not_rolled_back() {
     let mut deployment = deployment(&json!({}));
-    assert!(is_on_probation(&deployment, &set(3, &[(AVAILABLE, "true")])));
+    assert!(is_rollback_candidate(&deployment, &set(3, &[(AVAILABLE, "true")])));
     assert!(
-        is_on_probation(&deployment, &set(3, &[(FAILED, "3")])),
+        is_rollback_candidate(&deployment, &set(3, &[(FAILED, "3")])),
         "the rollback was interrupted"
     );
     assert!(
-        !is_on_probation(&deployment, &set(5, &[(FAILED, "3")])),
+        !is_rollback_candidate(&deployment, &set(5, &[(FAILED, "3")])),
         "a reapplied failed revision is not rolled back again"
     );
-    assert!(!is_on_probation(&deployment, &set(3, &[(GOOD, "true")])));
+    assert!(!is_rollback_candidate(&deployment, &set(3, &[(GOOD, "true")])));
     deployment.spec.paused = true;
-    assert!(!is_on_probation(&deployment, &set(3, &[])));
+    assert!(!is_rollback_candidate(&deployment, &set(3, &[])));
     deployment.spec.paused = false;
     deployment.metadata.generation = 5;
     assert!(
-        !is_on_probation(&deployment, &set(3, &[])),
+        !is_rollback_candidate(&deployment, &set(3, &[])),
         "the current generation has not been observed yet"
     );
 }
@@ -273,7 +275,11 @@ fn invalid_annotations_are_reported() {
     ] {
         let ParsedSettings { settings, errors } =
             Settings::parse(&deployment(&annotations).metadata);
-        assert_eq!(settings.map(|settings| settings.stabilization), seconds, "{annotations}");
+        assert_eq!(
+            settings.map(|settings| settings.stabilization_seconds),
+            seconds,
+            "{annotations}"
+        );
         assert_eq!(
             errors.iter().map(|error| error.split([':', ' ']).next().unwrap()).collect::<Vec<_>>(),
             Vec::from_iter(named)

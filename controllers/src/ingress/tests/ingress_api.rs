@@ -239,13 +239,10 @@ async fn controller_reports_addresses_and_lists_no_secrets_without_tls() {
     let web =
         with(ingress("a/web", &["h Prefix / one"]), "apiVersion", json!("networking.k8s.io/v1"));
     let time = std::time::Duration::from_secs(10);
-    assert_eq!(
-        testing::requests_within(START, [web.clone()], [], time, "/api/v1/secrets").await,
-        0
-    );
+    assert_eq!(testing::count_requests(START, [web.clone()], [], time, "/api/v1/secrets").await, 0);
     let has_address =
         |web: &Value| web["status"]["loadBalancer"]["ingress"] == json!([{"ip": "192.0.2.1"}]);
-    testing::work_until_changed(
+    testing::run_until_object_matches(
         START,
         [node(), tls(web, "h")],
         [],

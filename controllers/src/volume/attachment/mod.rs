@@ -104,7 +104,8 @@ fn needs_volumes(pod: &Pod) -> bool {
     let runs = |status: &ContainerStatus| {
         status.state.terminated.is_none() && status.state.waiting.is_none()
     };
-    let is_ending = pod.metadata.is_deleted() && !pod.status.container_statuses.iter().any(runs);
+    let is_ending =
+        pod.metadata.is_terminating() && !pod.status.container_statuses.iter().any(runs);
     !pod.spec.node_name.is_empty() && !is_over && !is_ending
 }
 
@@ -143,7 +144,7 @@ fn plan(
     }
     let is_own = |attachment: &&Arc<Attachment>| is_attachment_name(&attachment.metadata.name);
     for attachment in
-        here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_deleted())
+        here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_terminating())
     {
         let is_used =
             |name: &String| node.is_some_and(|node| node.status.volumes_in_use.contains(name));

@@ -23,10 +23,10 @@ use crate::{
     model::{ConditionStatus, Pod, condition_type},
     node_lifecycle::Node,
     pod_control::reference,
-    run::{self, Queue, Reconciled, ignore_not_found, wait_for_cache},
+    run::{self, Queue, ReconcileResult, ignore_not_found, wait_for_cache},
 };
 
-context!(Context reads attachments, storage_drivers, volumes, claims, nodes, pods);
+context!(Context reads attachments, csi_drivers, volumes, claims, nodes, pods);
 
 /// How long a node that is not ready has to unmount a volume before it is force-detached, as in
 /// Kubernetes.
@@ -82,9 +82,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         }
     };
     let tell = add(&queue);
-    context.pods.on_version(move |pod| {
+    context.pods.on_old_and_new(move |pod| {
         // Most pods have no PVCs and need no sync.
-        if pod.claims().next().is_some() {
+        if pod.pvc_keys().next().is_some() {
             tell(&pod.spec.node_name);
         }
     });
@@ -126,10 +126,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     };
     let waiting = Arc::new(waiting);
     let tell = Arc::clone(&waiting);
-    context.volumes.on_version(move |volume| tell(volume));
+    context.volumes.on_old_and_new(move |volume| tell(volume));
     let tell = add(&queue);
     let all = Arc::clone(context);
-    context.attachments.on_version(move |attachment| {
+    context.attachments.on_old_and_new(move |attachment| {
         tell(&attachment.spec.node_name);
         if let Some(volume) = all.volumes.get("", &attachment.spec.source.persistent_volume_name) {
             waiting(&volume);
@@ -147,13 +147,13 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 
 /// Volumes that a node's pods need attached, by name.
 fn wanted(context: &Context, pods: &[Arc<Pod>]) -> BTreeMap<String, Arc<Volume>> {
-    let claims = pods.iter().filter(|pod| needs_volumes(pod)).flat_map(|pod| pod.claims());
+    let claims = pods.iter().filter(|pod| needs_volumes(pod)).flat_map(|pod| pod.pvc_keys());
     let claims = claims.filter_map(|key| context.claims.get(&key.namespace, &key.name));
     let volumes = claims.filter(|claim| claim.status["phase"] == "Bound");
     let volumes = volumes.filter_map(|claim| context.volumes.get("", &claim.spec.volume_name));
     let is_attached = |volume: &Arc<Volume>| {
         let driver =
-            volume.spec.csi.as_ref().map(|source| context.storage_drivers.get("", &source.driver));
+            volume.spec.csi.as_ref().map(|source| context.csi_drivers.get("", &source.driver));
         driver.is_some_and(|driver| {
             driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
         })
@@ -183,7 +183,7 @@ struct NodeSync {
     pods: Vec<Arc<Pod>>,
 }
 
-async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> Reconciled {
+async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> ReconcileResult {
     let node = context.nodes.get("", &key.name);
     let pods = context.pods.on_node(&key.name);
     let wanted = if node.is_some() { wanted(&context, &pods) } else { BTreeMap::new() };
@@ -211,7 +211,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         }
     }
     let is_done = sync.detach(node.as_deref(), &plan.detach).await?;
-    Ok(run::sooner(again, (!is_done || !plan.taken.is_empty()).then_some(TAKEN_RETRY)))
+    Ok(run::min_delay(again, (!is_done || !plan.taken.is_empty()).then_some(TAKEN_RETRY)))
 }
 
 impl NodeSync {
@@ -219,7 +219,7 @@ impl NodeSync {
     fn is_elsewhere(&self, volume: &Volume) -> bool {
         let mut all =
             volume.spec.csi.iter().flat_map(|source| {
-                self.context.attachments.of_source(&self.context.volumes, source)
+                self.context.attachments.by_source(&self.context.volumes, source)
             });
         all.any(|attachment| attachment.spec.node_name != self.node)
     }
@@ -294,7 +294,7 @@ impl NodeSync {
     fn record_event(&self, volume: &str, type_: EventType, reason: &str, words: &str) {
         let claim = |key: ObjectKey| self.context.claims.get(&key.namespace, &key.name);
         let uses = |pod: &&Arc<Pod>| {
-            pod.claims().filter_map(claim).any(|claim| claim.spec.volume_name == volume)
+            pod.pvc_keys().filter_map(claim).any(|claim| claim.spec.volume_name == volume)
         };
         for pod in self.pods.iter().filter(uses) {
             self.context.recorder.by("attachdetach-controller").event(
@@ -374,7 +374,7 @@ fn force_detach(
             plan.detach.push(attachment);
         } else {
             // Keep polling after the timeout, because the node's readiness can change at any time.
-            again = run::sooner(again, Some(left.max(TAKEN_RETRY)));
+            again = run::min_delay(again, Some(left.max(TAKEN_RETRY)));
             plan.in_use.push(attachment);
         }
     }
@@ -473,7 +473,7 @@ mod tests {
                 json!({"metadata": {"name": "a"}, "status": {"volumesInUse": in_use}}),
             )];
             let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{name}");
-            testing::requests_within(
+            testing::count_requests(
                 &[start],
                 [node, volume, attachment],
                 now,
@@ -532,7 +532,7 @@ mod tests {
         });
         let name = format!("/{}", attachment_name("x.org", "h", "a"));
         let attachment = ("storage.k8s.io/v1/volumeattachments", name.as_str());
-        testing::work_until_changed(
+        testing::run_until_object_matches(
             BOTH,
             [pod, node, claim, volume],
             [],
@@ -648,9 +648,13 @@ mod tests {
             });
             let objects =
                 [pod, node, claim, volume("first", "h"), volume("second", handle), attachment];
-            testing::first_sent(&[start], objects, "POST /apis/storage.k8s.io/v1/volumeattachments")
-                .await
-                .is_object()
+            testing::first_request_body(
+                &[start],
+                objects,
+                "POST /apis/storage.k8s.io/v1/volumeattachments",
+            )
+            .await
+            .is_object()
         };
         assert!(!is_attached("h").await);
         assert!(is_attached("other").await);

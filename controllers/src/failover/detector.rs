@@ -17,22 +17,22 @@ use crate::{
 };
 
 /// Consecutive unanswered probes after which this server considers a node unreachable.
-const MISSES_MIN: u32 = 3;
-/// Number of peers (witnesses) that must report a node as unreachable. Lowered to one if only one
-/// peer is available.
-const WITNESSES: usize = 2;
+const MISSED_PROBES_MIN: u32 = 3;
+/// Number of peers that must report a node as unreachable. Lowered to one if only one peer is
+/// available.
+const REPORTERS_MIN: usize = 2;
 /// How long a node counts as alive after renewing its Lease, despite peer reports and failed
 /// probes. Kubelets renew every ten seconds.
 const RENEWAL_TTL: Duration = Duration::from_secs(20);
 
 /// The result of connecting to a kubelet's port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Probe {
+pub enum ProbeResult {
     Connected,
     /// The connection was refused, or failed with a local error. Neither indicates that the node is
     /// down.
     Failed,
-    Silent,
+    Unresponsive,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Verdict {
     Alive,
     /// This server's probes get no response, but there are too few missed probes or peer reports to
     /// declare the node lost.
-    Silent,
+    Unresponsive,
     /// Both this server and enough peers cannot reach the node. It has been unreachable for at
     /// least this duration.
     Lost(Duration),
@@ -48,9 +48,9 @@ pub enum Verdict {
 
 #[derive(Default)]
 struct Suspect {
-    misses: u32,
+    missed_probes: u32,
     responded_at: Option<Instant>,
-    renewed: Option<Timestamp>,
+    renew_time: Option<Timestamp>,
     renewed_at: Option<Instant>,
     /// By reporting peer.
     reports: BTreeMap<String, PeerReport>,
@@ -74,11 +74,11 @@ impl PeerReport {
 /// Failure detection state of each suspect: a node that a peer reports as unreachable, or that has
 /// the failover taint or condition.
 #[derive(Default)]
-pub struct Evidence(BTreeMap<String, Suspect>);
+pub struct FailureDetector(BTreeMap<String, Suspect>);
 
 /// Parses a node's report of unreachable peers. `None` if the node has failure detection disabled,
 /// or if its Ready condition is Unknown or missing, so that the report may be stale.
-pub fn report(node: &Node) -> Option<Report> {
+pub fn parse_report(node: &Node) -> Option<Report> {
     node.condition(condition_type::READY)
         .filter(|ready| ready.status != ConditionStatus::Unknown)?;
     serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
@@ -86,10 +86,13 @@ pub fn report(node: &Node) -> Option<Report> {
 
 /// The nodes to probe: every node that is reported or marked as unreachable, and the peers that
 /// report them.
-pub fn targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
+pub fn probe_targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
     let pairs = |node: &Arc<Node>| {
-        let witness = node.metadata.name.clone();
-        report(node).into_iter().flatten().flat_map(move |(suspect, _)| [suspect, witness.clone()])
+        let reporter = node.metadata.name.clone();
+        parse_report(node)
+            .into_iter()
+            .flatten()
+            .flat_map(move |(suspect, _)| [suspect, reporter.clone()])
     };
     let names: BTreeSet<String> = nodes.iter().flat_map(pairs).collect();
     nodes
@@ -99,18 +102,20 @@ pub fn targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
         .collect()
 }
 
-impl Evidence {
-    /// Records a round of probes, and returns a verdict for each suspect. `renewed` returns the
-    /// time in a node's Lease.
+impl FailureDetector {
+    /// Records a round of probes, and returns a verdict for each suspect. `lease_renew_time`
+    /// returns the time in a node's Lease.
     pub fn update(
         &mut self,
         nodes: &[Arc<Node>],
-        probes: &BTreeMap<String, Probe>,
-        renewed: impl Fn(&str) -> Option<Timestamp>,
+        probes: &BTreeMap<String, ProbeResult>,
+        lease_renew_time: impl Fn(&str) -> Option<Timestamp>,
         now: Instant,
     ) -> BTreeMap<String, Verdict> {
-        let mut reports: Vec<_> =
-            nodes.iter().filter_map(|node| Some((&node.metadata.name, report(node)?))).collect();
+        let mut reports: Vec<_> = nodes
+            .iter()
+            .filter_map(|node| Some((&node.metadata.name, parse_report(node)?)))
+            .collect();
         let detecting: Vec<&String> = reports.iter().map(|(name, _)| *name).collect();
         reports.retain(|(_, report)| !report.is_empty());
         let reported: BTreeSet<&String> =
@@ -121,19 +126,25 @@ impl Evidence {
             .filter(|node| is_marked(node) || reported.contains(&node.metadata.name))
             .map(|node| &node.metadata.name)
         {
-            let mut suspect = previous
-                .remove(name)
-                .unwrap_or_else(|| Suspect { renewed: renewed(name), ..Suspect::default() });
-            let witnesses = reports
+            let mut suspect = previous.remove(name).unwrap_or_else(|| Suspect {
+                renew_time: lease_renew_time(name),
+                ..Suspect::default()
+            });
+            let reporters = reports
                 .iter()
-                .filter_map(|(witness, report)| Some((*witness, (*report.get(name)?)?)));
-            suspect.record(probes.get(name) == Some(&Probe::Silent), renewed(name), witnesses, now);
+                .filter_map(|(reporter, report)| Some((*reporter, (*report.get(name)?)?)));
+            suspect.record(
+                probes.get(name) == Some(&ProbeResult::Unresponsive),
+                lease_renew_time(name),
+                reporters,
+                now,
+            );
             self.0.insert(name.clone(), suspect);
         }
-        let available = detecting
-            .iter()
-            .filter(|name| self.0.get(**name).is_none_or(|suspect| suspect.misses < MISSES_MIN));
-        let needed = available.count().clamp(1, WITNESSES);
+        let available = detecting.iter().filter(|name| {
+            self.0.get(**name).is_none_or(|suspect| suspect.missed_probes < MISSED_PROBES_MIN)
+        });
+        let needed = available.count().clamp(1, REPORTERS_MIN);
         self.0
             .iter()
             .map(|(name, suspect)| (name.clone(), suspect.verdict(probes, needed, now)))
@@ -144,51 +155,56 @@ impl Evidence {
 impl Suspect {
     fn record<'a>(
         &mut self,
-        is_silent: bool,
-        renewed: Option<Timestamp>,
-        witnesses: impl Iterator<Item = (&'a String, u32)>,
+        is_unresponsive: bool,
+        lease_renew_time: Option<Timestamp>,
+        reporters: impl Iterator<Item = (&'a String, u32)>,
         now: Instant,
     ) {
-        if std::mem::replace(&mut self.renewed, renewed) != renewed {
+        if std::mem::replace(&mut self.renew_time, lease_renew_time) != lease_renew_time {
             self.renewed_at = Some(now);
         }
-        if is_silent && self.renewed_at.is_none_or(|at| now >= at + RENEWAL_TTL) {
-            self.misses = self.misses.saturating_add(1);
+        if is_unresponsive && self.renewed_at.is_none_or(|at| now >= at + RENEWAL_TTL) {
+            self.missed_probes = self.missed_probes.saturating_add(1);
         } else {
-            self.misses = 0;
+            self.missed_probes = 0;
             self.responded_at = Some(now);
         }
         // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if
         // it implies a longer outage.
-        let longest = |witness: &String, seconds: u32| {
+        let longest_report = |reporter: &String, seconds: u32| {
             let latest = PeerReport { seconds, observed_at: now };
             let is_longer = |earlier: &PeerReport| {
                 earlier.seconds <= seconds
                     && earlier.unreachable_for(now) >= latest.unreachable_for(now)
             };
-            self.reports.get(witness).copied().filter(is_longer).unwrap_or(latest)
+            self.reports.get(reporter).copied().filter(is_longer).unwrap_or(latest)
         };
-        self.reports = witnesses
-            .map(|(witness, seconds)| (witness.clone(), longest(witness, seconds)))
+        self.reports = reporters
+            .map(|(reporter, seconds)| (reporter.clone(), longest_report(reporter, seconds)))
             .collect();
     }
 
-    fn verdict(&self, probes: &BTreeMap<String, Probe>, witnesses: usize, now: Instant) -> Verdict {
+    fn verdict(
+        &self,
+        probes: &BTreeMap<String, ProbeResult>,
+        reporters: usize,
+        now: Instant,
+    ) -> Verdict {
         // Count only reports from peers that this server can reach. That shows that the peer's
         // agent is running and able to retract its report, and that this server's own network
         // works.
         let current = self
             .reports
             .iter()
-            .filter(|(witness, _)| probes.get(*witness) == Some(&Probe::Connected));
-        let mut silences: Vec<_> = current.map(|(_, report)| report.unreachable_for(now)).collect();
-        silences.sort_unstable();
-        match (self.misses, silences.into_iter().nth_back(witnesses - 1)) {
+            .filter(|(reporter, _)| probes.get(*reporter) == Some(&ProbeResult::Connected));
+        let mut outages: Vec<_> = current.map(|(_, report)| report.unreachable_for(now)).collect();
+        outages.sort_unstable();
+        match (self.missed_probes, outages.into_iter().nth_back(reporters - 1)) {
             (0, _) => Verdict::Alive,
-            (MISSES_MIN.., Some(silence)) => {
-                Verdict::Lost(self.responded_at.map_or(silence, |at| silence.min(now - at)))
+            (MISSED_PROBES_MIN.., Some(outage)) => {
+                Verdict::Lost(self.responded_at.map_or(outage, |at| outage.min(now - at)))
             }
-            _ => Verdict::Silent,
+            _ => Verdict::Unresponsive,
         }
     }
 }
@@ -198,67 +214,87 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::{
-        Probe::{Connected, Failed, Silent},
+        ProbeResult::{Connected, Failed, Unresponsive},
         *,
     };
 
     /// The verdict on node 0 after four rounds, a second apart. `peers` has each other node's
     /// report and probe.
-    fn verdict(own: [Probe; 4], peers: &[(&Value, Probe)], renews: bool) -> Verdict {
+    fn verdict(
+        suspect_probes: [ProbeResult; 4],
+        peers: &[(&Value, ProbeResult)],
+        renews: bool,
+    ) -> Verdict {
         let empty = json!({});
         let start = Instant::now();
-        let mut evidence = Evidence::default();
-        let node = |(name, (report, _)): (usize, &(&Value, Probe))| {
+        let mut detector = FailureDetector::default();
+        let node = |(name, (report, _)): (usize, &(&Value, ProbeResult))| {
             let metadata =
                 json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
             let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
             serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap()
         };
         [0_u8, 1, 2, 3].map(|second| {
-            let all = [&[(&empty, own[usize::from(second)])], peers].concat();
-            let probes = all.iter().enumerate().map(|(name, (_, probe))| (name.to_string(), *probe)).collect();
-            let nodes: Vec<_> = all.iter().enumerate().map(node).collect();
-            let renewed = |_: &str| (renews && second > 0).then_some(Timestamp::UNIX_EPOCH);
-            evidence.update(&nodes, &probes, renewed, start + Duration::from_secs(second.into()))["0"]
+            let members = [&[(&empty, suspect_probes[usize::from(second)])], peers].concat();
+            let probes = members
+                .iter()
+                .enumerate()
+                .map(|(name, (_, probe))| (name.to_string(), *probe))
+                .collect();
+            let nodes: Vec<_> = members.iter().enumerate().map(node).collect();
+            let lease_renew_time =
+                |_: &str| (renews && second > 0).then_some(Timestamp::UNIX_EPOCH);
+            detector.update(
+                &nodes,
+                &probes,
+                lease_renew_time,
+                start + Duration::from_secs(second.into()),
+            )["0"]
         })[3]
     }
 
     #[test]
     fn a_node_is_lost_only_if_the_server_and_enough_peers_agree() {
         let none = &json!({});
-        let doubt = &json!({ "0": null });
+        let unsure = &json!({ "0": null });
         let short = &json!({ "0": 1 });
         let long = &json!({ "0": 64, "2": 64 });
         let lost = |seconds| Verdict::Lost(Duration::from_secs(seconds));
         let both = [(long, Connected), (short, Connected)];
-        assert_eq!(verdict([Silent; 4], &both, false), lost(4));
+        assert_eq!(verdict([Unresponsive; 4], &both, false), lost(4));
         assert_eq!(
-            verdict([Silent; 4], &both[1..], false),
+            verdict([Unresponsive; 4], &both[1..], false),
             lost(4),
             "one report suffices if there is only one peer"
         );
-        assert_eq!(verdict([Connected, Silent, Silent, Silent], &both, false), lost(3));
-        assert_eq!(verdict([Silent, Connected, Silent, Silent], &both, false), Verdict::Silent);
+        assert_eq!(
+            verdict([Connected, Unresponsive, Unresponsive, Unresponsive], &both, false),
+            lost(3)
+        );
+        assert_eq!(
+            verdict([Unresponsive, Connected, Unresponsive, Unresponsive], &both, false),
+            Verdict::Unresponsive
+        );
         assert_eq!(
             verdict([Failed; 4], &both, false),
             Verdict::Alive,
             "a node that refuses connections is alive"
         );
         assert_eq!(
-            verdict([Silent; 4], &both, true),
+            verdict([Unresponsive; 4], &both, true),
             Verdict::Alive,
             "a node that renews its Lease is alive"
         );
-        for second in [(none, Connected), (doubt, Connected), (short, Failed)] {
+        for second in [(none, Connected), (unsure, Connected), (short, Failed)] {
             assert_eq!(
-                verdict([Silent; 4], &[(long, Connected), second], false),
-                Verdict::Silent,
+                verdict([Unresponsive; 4], &[(long, Connected), second], false),
+                Verdict::Unresponsive,
                 "{second:?}"
             );
         }
         assert_eq!(
-            verdict([Silent; 4], &[(short, Silent), (short, Silent)], false),
-            Verdict::Silent,
+            verdict([Unresponsive; 4], &[(short, Unresponsive), (short, Unresponsive)], false),
+            Verdict::Unresponsive,
             "a partitioned server does not declare a node lost"
         );
     }

@@ -12,11 +12,12 @@ use crate::{
 
 /// Every controller, each under its own identity.
 pub fn controllers() -> Vec<Controller> {
-    table().into_iter().map(|(name, controller)| controller.named(name)).collect()
+    table().into_iter().map(|(name, controller)| controller.with_identity(name)).collect()
 }
 
 /// The names of the identities that the controllers use. A name may occur more than once.
 #[must_use]
+#[deprecated(note = "names=>identity_names")]
 pub fn names() -> Vec<&'static str> {
     table().into_iter().map(|(name, _)| name).chain([service_account::ROOT_CA_PUBLISHER]).collect()
 }
@@ -108,17 +109,21 @@ mod tests {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a"}});
         let objects = [replicas, set("DaemonSet", "daemons"), node];
         let failure = json!(Status::failure(500, "InternalError", "cannot be decrypted"));
-        let documents = [("/apis/apps/v1/controllerrevisions", failure)];
-        let of_sets = vec![
+        let responses = [("/apis/apps/v1/controllerrevisions", failure)];
+        let controllers = vec![
             Controller::new(replica_set::start),
             Controller::new(replica_set::start_replication),
             Controller::new(deployment::start),
             Controller::new(daemon_set::start),
             Controller::new(disruption::start),
         ];
-        let requests =
-            testing::requests_by_path_within(of_sets, objects, documents, Duration::from_secs(40))
-                .await;
+        let requests = testing::count_requests_by_path(
+            controllers,
+            objects,
+            responses,
+            Duration::from_secs(40),
+        )
+        .await;
         assert!(requests.contains_key("/api/v1/namespaces/replicas/pods"), "{requests:#?}");
         assert!(!requests.keys().any(|path| path.contains("/daemons/")), "{requests:#?}");
     }

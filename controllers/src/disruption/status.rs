@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 
 use super::{
     BudgetSpec, BudgetStatus, PodDisruptionBudget,
-    workloads::{ScaleError, Size},
+    workloads::{ScaleError, ScaleResult},
 };
 use crate::{
     model::{Condition, ConditionStatus, IntOrString, Pod, Rounding, condition_type},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A granted eviction is considered abandoned if the pod has not been deleted within this time.
-const EVICTION_DEADLINE: SignedDuration = SignedDuration::from_mins(2);
+const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 
 /// The pod counts that a PDB's spec resolves to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,12 +26,12 @@ pub struct DesiredCounts {
     pub healthy: i64,
 }
 
-/// Computes the expected and desired healthy pod counts. `scale` returns the UID and replica count
-/// of a pod's workload.
-pub fn wanted(
+/// Computes the expected and desired healthy pod counts. `scale` returns the scale of a pod's
+/// workload.
+pub fn desired_counts(
     spec: &BudgetSpec,
     pods: &[Arc<Pod>],
-    scale: &dyn Fn(&Pod) -> Size,
+    scale: &dyn Fn(&Pod) -> ScaleResult,
 ) -> Result<DesiredCounts, ScaleError> {
     if let Some(IntOrString::Int(healthy)) = spec.min_available {
         return Ok(DesiredCounts {
@@ -39,7 +39,7 @@ pub fn wanted(
             healthy,
         });
     }
-    if !spec.counts_workloads() {
+    if !spec.needs_workload_scale() {
         // A PDB with neither `minAvailable` nor `maxUnavailable` allows no disruptions.
         return Ok(DesiredCounts { expected: 0, healthy: 0 });
     }
@@ -76,15 +76,15 @@ pub fn classify_disrupted_pods(
     let mut requeue_after = None;
     for (name, at) in status.disrupted_pods.iter().filter_map(|(name, at)| Some((name, (*at)?))) {
         let Some(pod) =
-            pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_deleted())
+            pods.iter().find(|pod| pod.metadata.name == *name && !pod.metadata.is_terminating())
         else {
             continue;
         };
-        let left = EVICTION_DEADLINE - now.duration_since(at);
-        match Duration::try_from(left) {
-            Ok(left) if !left.is_zero() => {
+        let remaining = DELETION_TIMEOUT - now.duration_since(at);
+        match Duration::try_from(remaining) {
+            Ok(remaining) if !remaining.is_zero() => {
                 pending.insert(name.clone(), at);
-                requeue_after = run::sooner(requeue_after, Some(left));
+                requeue_after = run::min_delay(requeue_after, Some(remaining));
             }
             _ => timed_out.push(Arc::clone(pod)),
         }
@@ -96,42 +96,44 @@ pub fn classify_disrupted_pods(
 pub fn status(
     budget: &PodDisruptionBudget,
     pods: &[Arc<Pod>],
-    wanted: DesiredCounts,
-    granted: &BTreeMap<String, Timestamp>,
+    desired: DesiredCounts,
+    pending_evictions: &BTreeMap<String, Timestamp>,
     now: Timestamp,
 ) -> Value {
     let healthy = |pod: &&Arc<Pod>| {
-        !pod.metadata.is_deleted() && !granted.contains_key(&pod.metadata.name) && pod.is_ready()
+        !pod.metadata.is_terminating()
+            && !pending_evictions.contains_key(&pod.metadata.name)
+            && pod.is_ready()
     };
     let current = i64::try_from(pods.iter().filter(healthy).count()).unwrap_or(i64::MAX);
-    let allowed = if wanted.expected > 0 { (current - wanted.healthy).max(0) } else { 0 };
-    let mut found = budget.status.conditions.clone();
+    let allowed = if desired.expected > 0 { (current - desired.healthy).max(0) } else { 0 };
+    let mut conditions = budget.status.conditions.clone();
     let (value, reason) = if allowed > 0 {
         (ConditionStatus::True, "SufficientPods")
     } else {
         (ConditionStatus::False, "InsufficientPods")
     };
-    Condition::set(&mut found, condition_type::DISRUPTION_ALLOWED, value, reason, "", now);
-    observe(&mut found, budget.metadata.generation);
+    Condition::set(&mut conditions, condition_type::DISRUPTION_ALLOWED, value, reason, "", now);
+    set_observed_generation(&mut conditions, budget.metadata.generation);
 
     let mut disrupted: Map<String, Value> =
         budget.status.disrupted_pods.keys().map(|name| (name.clone(), Value::Null)).collect();
-    disrupted.extend(granted.iter().map(|(name, at)| (name.clone(), json!(at))));
+    disrupted.extend(pending_evictions.iter().map(|(name, at)| (name.clone(), json!(at))));
     json!({
         "observedGeneration": budget.metadata.generation,
         "currentHealthy": current,
-        "desiredHealthy": wanted.healthy,
-        "expectedPods": wanted.expected,
+        "desiredHealthy": desired.healthy,
+        "expectedPods": desired.expected,
         "disruptionsAllowed": allowed,
         "disruptedPods": disrupted,
-        "conditions": found,
+        "conditions": conditions,
     })
 }
 
 /// Sets `observedGeneration` on the DisruptionAllowed condition.
-pub fn observe(conditions: &mut [Condition], generation: i64) {
-    let own = conditions
+pub fn set_observed_generation(conditions: &mut [Condition], generation: i64) {
+    let matching = conditions
         .iter_mut()
         .filter(|condition| condition.r#type == condition_type::DISRUPTION_ALLOWED);
-    own.for_each(|condition| condition.observed_generation = Some(generation));
+    matching.for_each(|condition| condition.observed_generation = Some(generation));
 }

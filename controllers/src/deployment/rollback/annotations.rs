@@ -27,19 +27,19 @@ pub fn is_good(set: &Workload) -> bool {
 }
 
 /// The value of [`FAILED`].
-pub fn failed_as(set: &Workload) -> Option<i64> {
+pub fn failed_revision(set: &Workload) -> Option<i64> {
     set.metadata.annotation(FAILED).parse().ok()
 }
 
 /// Whether the ReplicaSet's template was applied again after it failed, which gives the ReplicaSet
 /// a new revision number.
 pub fn is_reapplied(set: &Workload) -> bool {
-    failed_as(set).is_some_and(|failed| failed != revision(set))
+    failed_revision(set).is_some_and(|failed| failed != revision(set))
 }
 
 /// Returns the health annotation and value to set on an old or new ReplicaSet, if any. `replicas`
 /// is the Deployment's desired count.
-pub fn next_mark(
+pub fn next_health_annotation(
     set: &Workload,
     replicas: i64,
     pods: &[Arc<Pod>],
@@ -57,7 +57,8 @@ pub fn next_mark(
         return None;
     }
     let stable = active.filter(|pod| {
-        health::healthy_for(pod, now).is_some_and(|seconds| seconds >= settings.stabilization)
+        health::healthy_seconds(pod, now)
+            .is_some_and(|seconds| seconds >= settings.stabilization_seconds)
     });
     if i64::try_from(stable.count()).is_ok_and(|stable| stable >= replicas) {
         return Some((GOOD, true));

@@ -8,14 +8,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::{Value, json};
 
-use super::Slice;
+use super::EndpointSlice;
 
 /// Maximum number of endpoints per slice.
 pub const ENDPOINTS_MAX: usize = 100;
 
 /// Endpoints of one address type that have the same ports.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Group {
+pub struct EndpointGroup {
     /// `IPv4` or `IPv6`.
     pub address_type: String,
     pub ports: Value,
@@ -24,13 +24,13 @@ pub struct Group {
 
 /// The planned EndpointSlice changes.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Arrangement {
+pub struct Plan {
     /// Slices to create.
-    pub create: Vec<Group>,
+    pub create: Vec<EndpointGroup>,
     /// Existing slices to keep, each with its desired endpoints.
-    pub keep: Vec<(Arc<Slice>, Vec<Value>)>,
+    pub keep: Vec<(Arc<EndpointSlice>, Vec<Value>)>,
     /// Slices to delete.
-    pub delete: Vec<Arc<Slice>>,
+    pub delete: Vec<Arc<EndpointSlice>>,
     /// Number of endpoints added.
     pub added: usize,
     /// Number of endpoints removed.
@@ -39,87 +39,91 @@ pub struct Arrangement {
 
 /// An endpoint's deduplication key. One address can have several hostnames, and one target several
 /// addresses.
-pub(super) fn identity(endpoint: &Value) -> String {
+pub(super) fn endpoint_key(endpoint: &Value) -> String {
     json!([endpoint["addresses"], endpoint["hostname"], endpoint["targetRef"]["uid"]]).to_string()
 }
 
-pub(super) fn list(value: &Value) -> &[Value] {
+pub(super) fn as_list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Distributes the endpoints over existing and new slices. Each group must have a distinct address
 /// type and port list.
-pub fn arrange(existing: &[Arc<Slice>], groups: Vec<Group>) -> Arrangement {
-    let mut arrangement = Arrangement::default();
-    let mut left: Vec<_> =
-        existing.iter().filter(|slice| !slice.metadata.is_deleted()).cloned().collect();
+pub fn plan(existing: &[Arc<EndpointSlice>], groups: Vec<EndpointGroup>) -> Plan {
+    let mut plan = Plan::default();
+    let mut unmatched: Vec<_> =
+        existing.iter().filter(|slice| !slice.metadata.is_terminating()).cloned().collect();
     for group in groups {
-        let fits = |slice: &Arc<Slice>| {
-            slice.address_type == group.address_type && list(&slice.ports) == list(&group.ports)
+        let fits = |slice: &Arc<EndpointSlice>| {
+            slice.address_type == group.address_type
+                && as_list(&slice.ports) == as_list(&group.ports)
         };
-        let (own, others): (Vec<_>, Vec<_>) = left.into_iter().partition(fits);
-        left = others;
-        let mut wanted: BTreeMap<String, Value> =
-            group.endpoints.into_iter().map(|endpoint| (identity(&endpoint), endpoint)).collect();
-        let mut filled: Vec<_> = own
+        let (matching, others): (Vec<_>, Vec<_>) = unmatched.into_iter().partition(fits);
+        unmatched = others;
+        let mut desired: BTreeMap<String, Value> = group
+            .endpoints
+            .into_iter()
+            .map(|endpoint| (endpoint_key(&endpoint), endpoint))
+            .collect();
+        let mut filled: Vec<_> = matching
             .into_iter()
             .map(|slice| {
-                let kept: Vec<_> = list(&slice.endpoints)
+                let kept: Vec<_> = as_list(&slice.endpoints)
                     .iter()
-                    .filter_map(|old| wanted.remove(&identity(old)))
+                    .filter_map(|old| desired.remove(&endpoint_key(old)))
                     .collect();
                 (slice, kept)
             })
             .collect();
-        arrangement.removed += filled
+        plan.removed += filled
             .iter()
-            .map(|(slice, kept)| list(&slice.endpoints).len() - kept.len())
+            .map(|(slice, kept)| as_list(&slice.endpoints).len() - kept.len())
             .sum::<usize>();
-        arrangement.added += wanted.len();
+        plan.added += desired.len();
         // Add new endpoints first to slices that already need an update.
         filled.sort_by_key(|(slice, kept)| {
-            (list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len()))
+            (as_list(&slice.endpoints) == kept, std::cmp::Reverse(kept.len()))
         });
-        let mut rest: Vec<Value> = wanted.into_values().collect();
+        let mut unplaced: Vec<Value> = desired.into_values().collect();
         for (_, kept) in &mut filled {
-            let room = ENDPOINTS_MAX.saturating_sub(kept.len()).min(rest.len());
-            kept.extend(rest.drain(..room));
+            let capacity = ENDPOINTS_MAX.saturating_sub(kept.len()).min(unplaced.len());
+            kept.extend(unplaced.drain(..capacity));
         }
-        let some = filled.iter().any(|(_, kept)| !kept.is_empty()) || !rest.is_empty();
+        let has_endpoints = filled.iter().any(|(_, kept)| !kept.is_empty()) || !unplaced.is_empty();
         for (slice, kept) in filled {
             // If there are no endpoints, keep exactly one empty placeholder slice.
-            let first = !some
-                && !arrangement
+            let is_placeholder = !has_endpoints
+                && !plan
                     .keep
                     .iter()
-                    .any(|(known, _)| known.address_type == slice.address_type);
-            if kept.is_empty() && !first {
-                arrangement.delete.push(slice)
+                    .any(|(kept_slice, _)| kept_slice.address_type == slice.address_type);
+            if kept.is_empty() && !is_placeholder {
+                plan.delete.push(slice)
             } else {
-                arrangement.keep.push((slice, kept))
+                plan.keep.push((slice, kept))
             }
         }
-        if rest.is_empty()
-            && !some
-            && !arrangement.keep.iter().any(|(slice, _)| slice.address_type == group.address_type)
+        if unplaced.is_empty()
+            && !has_endpoints
+            && !plan.keep.iter().any(|(slice, _)| slice.address_type == group.address_type)
         {
-            arrangement.create.push(Group {
+            plan.create.push(EndpointGroup {
                 endpoints: Vec::new(),
                 ports: group.ports.clone(),
                 address_type: group.address_type.clone(),
             });
         }
-        for chunk in rest.chunks(ENDPOINTS_MAX) {
-            arrangement.create.push(Group {
+        for chunk in unplaced.chunks(ENDPOINTS_MAX) {
+            plan.create.push(EndpointGroup {
                 endpoints: chunk.to_vec(),
                 ports: group.ports.clone(),
                 address_type: group.address_type.clone(),
             });
         }
     }
-    arrangement.removed += left.iter().map(|slice| list(&slice.endpoints).len()).sum::<usize>();
-    arrangement.delete.extend(left);
-    arrangement
+    plan.removed += unmatched.iter().map(|slice| as_list(&slice.endpoints).len()).sum::<usize>();
+    plan.delete.extend(unmatched);
+    plan
 }
 
 #[cfg(test)]
@@ -127,20 +131,20 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn endpoint(number: usize) -> Value {
-        json!({"addresses": [format!("10.0.0.{number}")]})
+    fn endpoint(index: usize) -> Value {
+        json!({"addresses": [format!("10.0.0.{index}")]})
     }
 
-    fn group(numbers: impl Iterator<Item = usize>) -> Group {
-        Group {
+    fn group(indexes: impl Iterator<Item = usize>) -> EndpointGroup {
+        EndpointGroup {
             address_type: "IPv4".into(),
             ports: json!([{"port": 80}]),
-            endpoints: numbers.map(endpoint).collect(),
+            endpoints: indexes.map(endpoint).collect(),
         }
     }
 
-    fn slice(name: &str, numbers: impl Iterator<Item = usize>) -> Arc<Slice> {
-        let group = group(numbers);
+    fn slice(name: &str, indexes: impl Iterator<Item = usize>) -> Arc<EndpointSlice> {
+        let group = group(indexes);
         let slice = json!({
             "metadata": {"name": name},
             "addressType": "IPv4",
@@ -150,16 +154,15 @@ mod tests {
         Arc::new(serde_json::from_value(slice).unwrap())
     }
 
-    fn show(arrangement: &Arrangement) -> String {
-        let keep: Vec<_> = arrangement
+    fn show(plan: &Plan) -> String {
+        let keep: Vec<_> = plan
             .keep
             .iter()
             .map(|(slice, kept)| format!("{}:{}", slice.metadata.name, kept.len()))
             .collect();
         let create: Vec<_> =
-            arrangement.create.iter().map(|group| group.endpoints.len().to_string()).collect();
-        let delete: Vec<_> =
-            arrangement.delete.iter().map(|slice| slice.metadata.name.clone()).collect();
+            plan.create.iter().map(|group| group.endpoints.len().to_string()).collect();
+        let delete: Vec<_> = plan.delete.iter().map(|slice| slice.metadata.name.clone()).collect();
         format!("{} +{} -{}", keep.join(","), create.join(","), delete.join(","))
     }
 
@@ -175,10 +178,10 @@ mod tests {
             (vec![slice("a", 0..100), slice("b", 100..150)], group(0..100), "a:100 + -b"),
             (vec![slice("a", 0..2), slice("b", 2..4)], group(0..0), "a:0 + -b"),
         ];
-        for (existing, group, wanted) in cases {
-            let mut found = arrange(&existing, vec![group.clone()]);
-            found.keep.sort_by_key(|(_, kept)| kept.len() == ENDPOINTS_MAX);
-            assert_eq!(show(&found), wanted);
+        for (existing, group, expected) in cases {
+            let mut actual = plan(&existing, vec![group.clone()]);
+            actual.keep.sort_by_key(|(_, kept)| kept.len() == ENDPOINTS_MAX);
+            assert_eq!(show(&actual), expected);
         }
     }
 
@@ -186,8 +189,8 @@ mod tests {
     fn slice_with_different_ports_is_replaced() {
         let mut other = group(0..1);
         other.ports = json!([{"port": 81}]);
-        let found = arrange(&[slice("a", 0..1)], vec![other]);
-        assert_eq!(show(&found), " +1 -a");
+        let actual = plan(&[slice("a", 0..1)], vec![other]);
+        assert_eq!(show(&actual), " +1 -a");
     }
     #[test]
     fn endpoints_sharing_a_target_ref_or_address_are_not_deduplicated() {
@@ -200,7 +203,7 @@ mod tests {
         };
         let endpoints =
             vec![endpoint("10.0.0.1", "a"), endpoint("10.0.0.1", "b"), endpoint("10.0.0.2", "a")];
-        let found = arrange(&[], vec![Group { endpoints: endpoints.clone(), ..group(0..0) }]);
-        assert_eq!(found.create[0].endpoints, endpoints);
+        let actual = plan(&[], vec![EndpointGroup { endpoints: endpoints.clone(), ..group(0..0) }]);
+        assert_eq!(actual.create[0].endpoints, endpoints);
     }
 }

@@ -8,16 +8,16 @@ use kontiki_api::resources::JOBS;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::{COMPLETION_INDEX, TRACKING, start, start_orphans};
+use super::{COMPLETION_INDEX, TRACKING_FINALIZER, start, start_orphans};
 use crate::{
     job::Context,
     run::wait_for_cache,
-    testing::{self, frozen},
+    testing::{self, stalled_list},
 };
 
-const ALL_PODS: &str = "/api/v1/namespaces/n/pods";
-const THE_POD: &str = "/api/v1/namespaces/n/pods/p";
-const A_WHILE: Duration = Duration::from_secs(30);
+const PODS_PATH: &str = "/api/v1/namespaces/n/pods";
+const POD_PATH: &str = "/api/v1/namespaces/n/pods/p";
+const RUN_TIME: Duration = Duration::from_secs(30);
 
 fn job(uid: &str) -> Value {
     let labels = json!({"job": "j"});
@@ -43,14 +43,14 @@ fn pod(phase: &str) -> Value {
         "name": "p",
         "namespace": "n",
         "labels": {"job": "j"},
-        "finalizers": [TRACKING],
+        "finalizers": [TRACKING_FINALIZER],
         "annotations": {COMPLETION_INDEX: "0"},
         "ownerReferences": [owner],
     });
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": {"phase": phase}})
 }
 
-fn refusal() -> Value {
+fn internal_error() -> Value {
     json!({"kind": "Status", "code": 500, "reason": "InternalError"})
 }
 
@@ -68,9 +68,9 @@ fn recreate_job(context: &Arc<Context>, _: CancellationToken) -> BoxFuture<'stat
 
 #[tokio::test(start_paused = true)]
 async fn pod_missing_from_stale_cache_is_not_created_again() {
-    let documents = [("/api/v1/pods", frozen(&[]))];
+    let responses = [("/api/v1/pods", stalled_list(&[]))];
     assert_eq!(
-        testing::requests_within(&[start], [job("first")], documents, A_WHILE, ALL_PODS).await,
+        testing::count_requests(&[start], [job("first")], responses, RUN_TIME, PODS_PATH).await,
         1
     );
 }
@@ -79,10 +79,16 @@ async fn pod_missing_from_stale_cache_is_not_created_again() {
 async fn completed_index_is_not_rerun_with_stale_job_status() {
     let mut first = job("first");
     first["spec"]["completionMode"] = json!("Indexed");
-    let documents = [("/apis/batch/v1/jobs", frozen(std::slice::from_ref(&first)))];
+    let responses = [("/apis/batch/v1/jobs", stalled_list(std::slice::from_ref(&first)))];
     assert_eq!(
-        testing::requests_within(&[start], [first, pod("Succeeded")], documents, A_WHILE, ALL_PODS)
-            .await,
+        testing::count_requests(
+            &[start],
+            [first, pod("Succeeded")],
+            responses,
+            RUN_TIME,
+            PODS_PATH
+        )
+        .await,
         0
     );
 }
@@ -90,18 +96,21 @@ async fn completed_index_is_not_rerun_with_stale_job_status() {
 #[tokio::test(start_paused = true)]
 async fn recreated_job_does_not_inherit_backoff() {
     let mut failed = pod("Failed");
-    let ended = json!({
+    let finished = json!({
         "exitCode": 1,
-        "finishedAt": crate::model::second(Timestamp::now() + SignedDuration::from_hours(1)),
+        "finishedAt": crate::model::truncate_to_seconds(
+            Timestamp::now() + SignedDuration::from_hours(1)
+        ),
     });
-    failed["status"]["containerStatuses"] = json!([{"name": "c", "state": {"terminated": ended}}]);
+    failed["status"]["containerStatuses"] =
+        json!([{"name": "c", "state": {"terminated": finished}}]);
     assert_eq!(
-        testing::requests_within(
+        testing::count_requests(
             &[start, recreate_job],
             [job("first"), failed],
             [],
-            A_WHILE,
-            ALL_PODS
+            RUN_TIME,
+            PODS_PATH
         )
         .await,
         1
@@ -111,22 +120,28 @@ async fn recreated_job_does_not_inherit_backoff() {
 #[tokio::test(start_paused = true)]
 async fn suspended_job_retries_pod_removal_and_reports_pods_active() {
     let objects = || {
-        let mut resting = job("first");
-        resting["spec"]["suspend"] = json!(true);
-        [resting, pod("Running")]
+        let mut suspended = job("first");
+        suspended["spec"]["suspend"] = json!(true);
+        [suspended, pod("Running")]
     };
     assert!(
-        testing::requests_within(&[start], objects(), [(THE_POD, refusal())], A_WHILE, THE_POD)
-            .await
+        testing::count_requests(
+            &[start],
+            objects(),
+            [(POD_PATH, internal_error())],
+            RUN_TIME,
+            POD_PATH
+        )
+        .await
             > 10
     );
-    let runs = |job: &Value| job["status"]["active"] == 1;
-    testing::work_until_changed(
+    let is_active = |job: &Value| job["status"]["active"] == 1;
+    testing::run_until_object_matches(
         &[start],
         objects(),
-        [(THE_POD, refusal())],
+        [(POD_PATH, internal_error())],
         ("batch/v1/jobs", "n/j"),
-        runs,
+        is_active,
     )
     .await;
 }
@@ -134,12 +149,12 @@ async fn suspended_job_retries_pod_removal_and_reports_pods_active() {
 #[tokio::test(start_paused = true)]
 async fn failed_finalizer_removal_from_orphan_is_retried() {
     assert!(
-        testing::requests_within(
+        testing::count_requests(
             &[start_orphans],
             [pod("Running")],
-            [(THE_POD, refusal())],
-            A_WHILE,
-            THE_POD
+            [(POD_PATH, internal_error())],
+            RUN_TIME,
+            POD_PATH
         )
         .await
             > 1
@@ -148,14 +163,14 @@ async fn failed_finalizer_removal_from_orphan_is_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn recreating_a_job_removes_finalizers_from_its_old_pods() {
-    let is_free = |pod: &Value| pod["metadata"]["finalizers"][0].is_null();
+    let is_released = |pod: &Value| pod["metadata"]["finalizers"][0].is_null();
     let objects = [job("first"), pod("Running")];
-    testing::work_until_changed(
+    testing::run_until_object_matches(
         &[start_orphans, recreate_job],
         objects,
         [],
         ("v1/pods", "n/p"),
-        is_free,
+        is_released,
     )
     .await;
 }
@@ -164,5 +179,5 @@ async fn recreating_a_job_removes_finalizers_from_its_old_pods() {
 async fn pod_of_job_in_another_api_group_keeps_its_finalizer() {
     let mut other = pod("Running");
     other["metadata"]["ownerReferences"][0]["apiVersion"] = json!("example.com/v1");
-    assert_eq!(testing::requests_within(&[start_orphans], [other], [], A_WHILE, THE_POD).await, 0);
+    assert_eq!(testing::count_requests(&[start_orphans], [other], [], RUN_TIME, POD_PATH).await, 0);
 }
