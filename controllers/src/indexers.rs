@@ -11,7 +11,7 @@ use crate::{
     model::{Labels, Meta, Object, Pod},
     resource_claim::ResourceClaim,
     shared_informer::SharedInformer,
-    volume::{DriverSource, Volume, attachment::Attachment},
+    volume::{CsiVolumeSource, Volume, attachment::VolumeAttachment},
 };
 
 /// Index function for a cache without an index.
@@ -59,7 +59,7 @@ pub fn pod_keys(pod: &Pod) -> Vec<String> {
     keys
 }
 
-fn source_key(source: &DriverSource) -> String {
+fn source_key(source: &CsiVolumeSource) -> String {
     format!("source/{}/{}", source.driver, source.volume_handle)
 }
 
@@ -92,7 +92,7 @@ pub fn resource_slice_keys(slice: &ResourceSlice) -> Vec<String> {
 }
 
 /// Indexes a VolumeAttachment by its node and PersistentVolume.
-pub fn attachment_keys(attachment: &Attachment) -> Vec<String> {
+pub fn attachment_keys(attachment: &VolumeAttachment) -> Vec<String> {
     let spec = &attachment.spec;
     vec![
         format!("node/{}", spec.node_name),
@@ -143,9 +143,9 @@ impl SharedInformer<Volume> {
     }
 }
 
-impl SharedInformer<Attachment> {
+impl SharedInformer<VolumeAttachment> {
     /// VolumeAttachments of a node.
-    pub fn on_node(&self, node: &str) -> Vec<Arc<Attachment>> {
+    pub fn on_node(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
         self.indexed(&format!("node/{node}"))
     }
 
@@ -153,8 +153,8 @@ impl SharedInformer<Attachment> {
     pub fn by_source(
         &self,
         volumes: &SharedInformer<Volume>,
-        source: &DriverSource,
-    ) -> Vec<Arc<Attachment>> {
+        source: &CsiVolumeSource,
+    ) -> Vec<Arc<VolumeAttachment>> {
         let volumes = volumes.indexed(&source_key(source));
         volumes
             .iter()

@@ -40,7 +40,7 @@ use crate::{
     stateful_set::StatefulSet,
     volume::{
         Claim, StorageClass, Volume,
-        attachment::{Attachment, Driver},
+        attachment::{CsiDriver, VolumeAttachment},
     },
 };
 
@@ -180,7 +180,7 @@ informers! {
     resource_slices: ResourceSlice = RESOURCE_SLICES, unfiltered(), indexers::resource_slice_keys;
     storage_classes: StorageClass = STORAGE_CLASSES, unfiltered(), indexers::no_keys;
     attributes_classes: PartialObjectMetadata = VOLUME_ATTRIBUTES_CLASSES, unfiltered(), indexers::no_keys;
-    csi_drivers: Driver = CSI_DRIVERS, unfiltered(), indexers::no_keys;
+    csi_drivers: CsiDriver = CSI_DRIVERS, unfiltered(), indexers::no_keys;
     /// VolumeAttachments, by node and by volume.
-    attachments: Attachment = VOLUME_ATTACHMENTS, unfiltered(), indexers::attachment_keys;
+    attachments: VolumeAttachment = VOLUME_ATTACHMENTS, unfiltered(), indexers::attachment_keys;
 }

@@ -6,50 +6,80 @@
 use jiff::{SignedDuration, Timestamp};
 use serde::Deserialize;
 
-use super::usage::{ceil, float, floor};
+use super::calculator::{ceil, floor, to_f64};
+use crate::model::open_enum;
 
 /// Default scale-down stabilization window, in seconds.
-const DOWN_WINDOW: i64 = 300;
+const SCALE_DOWN_WINDOW_SECONDS: i64 = 300;
 
-/// Reason and message of a condition.
-type Reason = (&'static str, &'static str);
+/// How long recommendations and scale events are kept, in seconds.
+const HISTORY_SECONDS: i64 = 3600;
 
-const GROWS_LATER: Reason = (
-    "ScaleUpStabilized",
-    "recent recommendations were lower than current one, applying the lowest recent recommendation",
-);
-const SHRINKS_LATER: Reason = (
-    "ScaleDownStabilized",
-    "recent recommendations were higher than current one, applying the highest recent \
-     recommendation",
-);
-const TOO_FAST_UP: Reason =
-    ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
-const TOO_FAST_DOWN: Reason = (
-    "ScaleDownLimit",
-    "the desired replica count is decreasing faster than the maximum scale rate",
-);
-const TOO_MANY: Reason =
-    ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
-const TOO_FEW: Reason =
-    ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
+/// The reason and message of a condition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Explanation {
+    pub reason: &'static str,
+    pub message: &'static str,
+}
+
+const SCALE_UP_STABILIZED: Explanation = Explanation {
+    reason: "ScaleUpStabilized",
+    message: "recent recommendations were lower than current one, applying the lowest recent \
+              recommendation",
+};
+const SCALE_DOWN_STABILIZED: Explanation = Explanation {
+    reason: "ScaleDownStabilized",
+    message: "recent recommendations were higher than current one, applying the highest recent \
+              recommendation",
+};
+const SCALE_UP_LIMIT: Explanation = Explanation {
+    reason: "ScaleUpLimit",
+    message: "the desired replica count is increasing faster than the maximum scale rate",
+};
+const SCALE_DOWN_LIMIT: Explanation = Explanation {
+    reason: "ScaleDownLimit",
+    message: "the desired replica count is decreasing faster than the maximum scale rate",
+};
+const TOO_MANY_REPLICAS: Explanation = Explanation {
+    reason: "TooManyReplicas",
+    message: "the desired replica count is more than the maximum replica count",
+};
+const TOO_FEW_REPLICAS: Explanation = Explanation {
+    reason: "TooFewReplicas",
+    message: "the desired replica count is less than the minimum replica count",
+};
+
+open_enum! {
+    /// Chooses the policy that allows the largest or the smallest change, or forbids scaling.
+    SelectPolicy { Max, Min, Disabled }
+}
+
+open_enum! {
+    PolicyType { Pods, Percent }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Up,
+    Down,
+}
 
 /// An HPA's `spec.behavior`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Behavior {
-    pub scale_up: Option<Rules>,
-    pub scale_down: Option<Rules>,
+    pub scale_up: Option<ScalingRules>,
+    pub scale_down: Option<ScalingRules>,
 }
 
 /// Scaling rules for one direction.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Rules {
+pub struct ScalingRules {
     /// How far back past recommendations are considered.
     pub stabilization_window_seconds: Option<i64>,
-    /// `Max`, `Min` or `Disabled`.
-    pub select_policy: Option<String>,
+    /// Defaults to `Max`.
+    pub select_policy: Option<SelectPolicy>,
     /// Rate limits; `select_policy` chooses among them.
     pub policies: Vec<Policy>,
     /// Relative deviation from the target below which no scaling happens, as a quantity.
@@ -60,8 +90,7 @@ pub struct Rules {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Policy {
-    /// `Pods` or `Percent`.
-    pub r#type: String,
+    pub r#type: PolicyType,
     /// The allowed change, in pods or percent.
     pub value: i64,
     pub period_seconds: i64,
@@ -71,7 +100,7 @@ pub struct Policy {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
     recommendations: Vec<(Timestamp, i64)>,
-    changes: Vec<(Timestamp, i64)>,
+    scale_events: Vec<(Timestamp, i64)>,
 }
 
 /// The desired replica count, with the reasons for the AbleToScale and ScalingLimited conditions.
@@ -79,14 +108,14 @@ pub struct History {
 pub struct Decision {
     pub replicas: i64,
     /// Set if the stabilization window overrode the recommendation.
-    pub stabilized: Option<Reason>,
+    pub stabilized: Option<Explanation>,
     /// Set if a replica bound or a rate limit applied.
-    pub limited: Option<Reason>,
+    pub limited: Option<Explanation>,
 }
 
 /// The constraints on a recommendation.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds<'a> {
+pub struct Constraints<'a> {
     /// `spec.minReplicas`.
     pub min_replicas: i64,
     /// `spec.maxReplicas`.
@@ -94,176 +123,207 @@ pub struct Bounds<'a> {
     pub behavior: Option<&'a Behavior>,
 }
 
-fn since(now: Timestamp, seconds: i64) -> Timestamp {
+fn seconds_before(now: Timestamp, seconds: i64) -> Timestamp {
     now.checked_sub(SignedDuration::from_secs(seconds)).unwrap_or(Timestamp::MIN)
 }
 
 impl History {
-    /// Records a scale event; `by` is the signed replica change.
-    pub fn changed(&mut self, by: i64, now: Timestamp) {
-        self.changes.retain(|(at, _)| *at > since(now, 3600));
-        self.changes.push((now, by));
+    /// Records a scale event; `delta` is the signed replica change.
+    pub fn record_scale_event(&mut self, delta: i64, now: Timestamp) {
+        self.scale_events.retain(|(at, _)| *at > seconds_before(now, HISTORY_SECONDS));
+        self.scale_events.push((now, delta));
     }
 
-    fn note(&mut self, replicas: i64, now: Timestamp) {
-        self.recommendations.retain(|(at, _)| *at > since(now, 3600));
+    fn record_recommendation(&mut self, replicas: i64, now: Timestamp) {
+        self.recommendations.retain(|(at, _)| *at > seconds_before(now, HISTORY_SECONDS));
         self.recommendations.push((now, replicas));
     }
 
-    fn change(&self, seconds: i64, now: Timestamp, up: bool) -> i64 {
-        let within =
-            self.changes.iter().filter(|(at, by)| *at > since(now, seconds) && (*by > 0) == up);
-        within.map(|(_, by)| by.abs()).sum()
+    /// The number of replicas that were added, or removed, in the last `seconds`.
+    fn replicas_changed(&self, seconds: i64, now: Timestamp, direction: Direction) -> i64 {
+        let is_up = direction == Direction::Up;
+        let events = self
+            .scale_events
+            .iter()
+            .filter(|(at, delta)| *at > seconds_before(now, seconds) && (*delta > 0) == is_up);
+        events.map(|(_, delta)| delta.abs()).sum()
     }
 
-    fn within(&self, seconds: i64, now: Timestamp) -> impl Iterator<Item = i64> {
-        let start = since(now, seconds);
+    fn recommendations_within(&self, seconds: i64, now: Timestamp) -> impl Iterator<Item = i64> {
+        let start = seconds_before(now, seconds);
         self.recommendations
             .iter()
             .filter(move |(at, _)| *at > start)
             .map(|(_, replicas)| *replicas)
     }
 
-    fn lowest(&self, wanted: i64, seconds: i64, now: Timestamp) -> i64 {
-        self.within(seconds, now).fold(wanted, i64::min)
+    fn min_recommendation(&self, desired: i64, seconds: i64, now: Timestamp) -> i64 {
+        self.recommendations_within(seconds, now).fold(desired, i64::min)
     }
 
-    fn highest(&self, wanted: i64, seconds: i64, now: Timestamp) -> i64 {
-        self.within(seconds, now).fold(wanted, i64::max)
+    fn max_recommendation(&self, desired: i64, seconds: i64, now: Timestamp) -> i64 {
+        self.recommendations_within(seconds, now).fold(desired, i64::max)
     }
 
-    /// Applies stabilization, rate limits and bounds to the recommendation `wanted`, and records
+    /// Applies stabilization, rate limits and bounds to the recommendation `desired`, and records
     /// it.
     pub fn decide(
         &mut self,
         current: i64,
-        wanted: i64,
-        bounds: Bounds<'_>,
+        desired: i64,
+        constraints: Constraints<'_>,
         now: Timestamp,
     ) -> Decision {
         if self.recommendations.is_empty() {
             // Seed the history with the current count, which a previous leader may have
             // recommended.
-            self.note(current, now);
+            self.record_recommendation(current, now);
         }
-        let (stable, stabilized, (replicas, limited)) = match bounds.behavior {
+        let (stabilized_replicas, stabilized, (replicas, limited)) = match constraints.behavior {
             None => {
-                let stable = self.highest(wanted, DOWN_WINDOW, now);
-                (stable, SHRINKS_LATER, limit_without_behavior(current, stable, bounds))
+                let stabilized_replicas =
+                    self.max_recommendation(desired, SCALE_DOWN_WINDOW_SECONDS, now);
+                (
+                    stabilized_replicas,
+                    SCALE_DOWN_STABILIZED,
+                    limit_without_behavior(current, stabilized_replicas, constraints),
+                )
             }
             Some(Behavior { scale_up: up, scale_down: down }) => {
                 let up = up.as_ref();
                 let down = down.as_ref();
-                let window = |rules: Option<&Rules>, default: i64| {
+                let window = |rules: Option<&ScalingRules>, default: i64| {
                     rules.and_then(|rules| rules.stabilization_window_seconds).unwrap_or(default)
                 };
-                let lowest = self.lowest(wanted, window(up, 0), now);
-                let stable =
-                    current.max(lowest).min(self.highest(wanted, window(down, DOWN_WINDOW), now));
-                let why = if wanted > stable { GROWS_LATER } else { SHRINKS_LATER };
-                (stable, why, self.limit(current, stable, bounds, (up, down), now))
+                let min = self.min_recommendation(desired, window(up, 0), now);
+                let stabilized_replicas = current.max(min).min(self.max_recommendation(
+                    desired,
+                    window(down, SCALE_DOWN_WINDOW_SECONDS),
+                    now,
+                ));
+                let explanation = if desired > stabilized_replicas {
+                    SCALE_UP_STABILIZED
+                } else {
+                    SCALE_DOWN_STABILIZED
+                };
+                (
+                    stabilized_replicas,
+                    explanation,
+                    self.limit(current, stabilized_replicas, constraints, (up, down), now),
+                )
             }
         };
-        self.note(wanted, now);
-        Decision { replicas, stabilized: (stable != wanted).then_some(stabilized), limited }
+        self.record_recommendation(desired, now);
+        Decision {
+            replicas,
+            stabilized: (stabilized_replicas != desired).then_some(stabilized),
+            limited,
+        }
     }
 
     /// Keeps a change within policies and bounds.
     fn limit(
         &self,
         current: i64,
-        wanted: i64,
-        bounds: Bounds<'_>,
-        (up, down): (Option<&Rules>, Option<&Rules>),
+        desired: i64,
+        constraints: Constraints<'_>,
+        (up, down): (Option<&ScalingRules>, Option<&ScalingRules>),
         now: Timestamp,
-    ) -> (i64, Option<Reason>) {
-        if wanted > current {
-            let fast = self.ceiling(current, up, now).max(current);
-            let (most, why) = if bounds.max_replicas > fast {
-                (fast, TOO_FAST_UP)
+    ) -> (i64, Option<Explanation>) {
+        if desired > current {
+            let rate_limit = self.scale_up_limit(current, up, now).max(current);
+            let (max, explanation) = if constraints.max_replicas > rate_limit {
+                (rate_limit, SCALE_UP_LIMIT)
             } else {
-                (bounds.max_replicas, TOO_MANY)
+                (constraints.max_replicas, TOO_MANY_REPLICAS)
             };
-            return if wanted > most { (most, Some(why)) } else { (wanted, None) };
+            return if desired > max { (max, Some(explanation)) } else { (desired, None) };
         }
-        if wanted < current {
-            let fast = self.floor(current, down, now).min(current);
-            let (least, why) = if bounds.min_replicas < fast {
-                (fast, TOO_FAST_DOWN)
+        if desired < current {
+            let rate_limit = self.scale_down_limit(current, down, now).min(current);
+            let (min, explanation) = if constraints.min_replicas < rate_limit {
+                (rate_limit, SCALE_DOWN_LIMIT)
             } else {
-                (bounds.min_replicas, TOO_FEW)
+                (constraints.min_replicas, TOO_FEW_REPLICAS)
             };
-            return if wanted < least { (least, Some(why)) } else { (wanted, None) };
+            return if desired < min { (min, Some(explanation)) } else { (desired, None) };
         }
-        (wanted, None)
+        (desired, None)
+    }
+
+    /// The replica count at the start of a policy's period.
+    fn period_start_replicas(&self, current: i64, policy: &Policy, now: Timestamp) -> i64 {
+        let changed = |direction| self.replicas_changed(policy.period_seconds, now, direction);
+        current - changed(Direction::Up) + changed(Direction::Down)
     }
 
     /// The highest replica count that the scale-up policies allow.
-    fn ceiling(&self, current: i64, rules: Option<&Rules>, now: Timestamp) -> i64 {
-        let policy = |kind: &str, value| Policy { r#type: kind.into(), value, period_seconds: 15 };
-        let defaults = [policy("Pods", 4), policy("Percent", 100)];
-        let start = |policy: &Policy| {
-            current - self.change(policy.period_seconds, now, true)
-                + self.change(policy.period_seconds, now, false)
-        };
-        let allowed = |policy: &Policy| match policy.r#type.as_str() {
-            "Pods" => start(policy) + policy.value,
+    fn scale_up_limit(&self, current: i64, rules: Option<&ScalingRules>, now: Timestamp) -> i64 {
+        let policy = |r#type, value| Policy { r#type, value, period_seconds: 15 };
+        let defaults = [policy(PolicyType::Pods, 4), policy(PolicyType::Percent, 100)];
+        let start = |policy: &Policy| self.period_start_replicas(current, policy, now);
+        let policy_limit = |policy: &Policy| match policy.r#type {
+            PolicyType::Pods => start(policy) + policy.value,
             // Round up, so that a small percentage of few pods still allows one more.
-            _ => ceil(float(start(policy)) * (1.0 + float(policy.value) / 100.0)),
+            _ => ceil(to_f64(start(policy)) * (1.0 + to_f64(policy.value) / 100.0)),
         };
-        select(rules, &defaults, current, allowed, true)
+        select_limit(rules, &defaults, current, policy_limit, Direction::Up)
     }
 
     /// The lowest replica count that the scale-down policies allow.
-    fn floor(&self, current: i64, rules: Option<&Rules>, now: Timestamp) -> i64 {
-        let defaults = [Policy { r#type: "Percent".into(), value: 100, period_seconds: 15 }];
-        let start = |policy: &Policy| {
-            current - self.change(policy.period_seconds, now, true)
-                + self.change(policy.period_seconds, now, false)
+    fn scale_down_limit(&self, current: i64, rules: Option<&ScalingRules>, now: Timestamp) -> i64 {
+        let defaults = [Policy { r#type: PolicyType::Percent, value: 100, period_seconds: 15 }];
+        let start = |policy: &Policy| self.period_start_replicas(current, policy, now);
+        let policy_limit = |policy: &Policy| match policy.r#type {
+            PolicyType::Pods => start(policy) - policy.value,
+            _ => floor(to_f64(start(policy)) * (1.0 - to_f64(policy.value) / 100.0)),
         };
-        let allowed = |policy: &Policy| match policy.r#type.as_str() {
-            "Pods" => start(policy) - policy.value,
-            _ => floor(float(start(policy)) * (1.0 - float(policy.value) / 100.0)),
-        };
-        select(rules, &defaults, current, allowed, false)
+        select_limit(rules, &defaults, current, policy_limit, Direction::Down)
     }
 }
 
 /// Applies the bounds when `behavior` is unset. One step may scale up to twice the current count,
 /// or to 4.
-fn limit_without_behavior(current: i64, wanted: i64, bounds: Bounds<'_>) -> (i64, Option<Reason>) {
-    let fast = (2 * current).max(4);
-    let (most, why) = if bounds.max_replicas > fast {
-        (fast, TOO_FAST_UP)
+fn limit_without_behavior(
+    current: i64,
+    desired: i64,
+    constraints: Constraints<'_>,
+) -> (i64, Option<Explanation>) {
+    let rate_limit = (2 * current).max(4);
+    let (max, explanation) = if constraints.max_replicas > rate_limit {
+        (rate_limit, SCALE_UP_LIMIT)
     } else {
-        (bounds.max_replicas, TOO_MANY)
+        (constraints.max_replicas, TOO_MANY_REPLICAS)
     };
-    if wanted < bounds.min_replicas {
-        (bounds.min_replicas, Some(TOO_FEW))
-    } else if wanted > most {
-        (most, Some(why))
+    if desired < constraints.min_replicas {
+        (constraints.min_replicas, Some(TOO_FEW_REPLICAS))
+    } else if desired > max {
+        (max, Some(explanation))
     } else {
-        (wanted, None)
+        (desired, None)
     }
 }
 
 /// Returns the replica limit of the policy that `selectPolicy` chooses.
-fn select(
-    rules: Option<&Rules>,
+fn select_limit(
+    rules: Option<&ScalingRules>,
     defaults: &[Policy],
     current: i64,
-    allowed: impl Fn(&Policy) -> i64,
-    up: bool,
+    policy_limit: impl Fn(&Policy) -> i64,
+    direction: Direction,
 ) -> i64 {
     let policies = rules
         .map(|rules| rules.policies.as_slice())
         .filter(|policies| !policies.is_empty())
         .unwrap_or(defaults);
-    let choice = rules.and_then(|rules| rules.select_policy.as_deref()).unwrap_or("Max");
-    let limits = policies.iter().map(allowed);
-    match (choice, up) {
-        ("Disabled", _) => current,
-        ("Min", true) | ("Max", false) => limits.min().unwrap_or(current),
+    let select_policy =
+        rules.and_then(|rules| rules.select_policy.as_ref()).unwrap_or(&SelectPolicy::Max);
+    let limits = policies.iter().map(policy_limit);
+    match (select_policy, direction) {
+        (SelectPolicy::Disabled, _) => current,
+        (SelectPolicy::Min, Direction::Up) | (SelectPolicy::Max, Direction::Down) => {
+            limits.min().unwrap_or(current)
+        }
         _ => limits.max().unwrap_or(current),
     }
 }
@@ -280,20 +340,23 @@ mod tests {
     }
 
     fn decide(
-        past: &mut History,
+        history: &mut History,
         behavior: Value,
         current: i64,
-        wanted: i64,
+        desired: i64,
         second: i64,
     ) -> (i64, &'static str) {
         let behavior: Option<Behavior> = serde_json::from_value(behavior).unwrap();
-        let found = past.decide(
+        let decision = history.decide(
             current,
-            wanted,
-            Bounds { min_replicas: 2, max_replicas: 20, behavior: behavior.as_ref() },
+            desired,
+            Constraints { min_replicas: 2, max_replicas: 20, behavior: behavior.as_ref() },
             at(second),
         );
-        (found.replicas, found.limited.or(found.stabilized).map_or("", |(reason, _)| reason))
+        (
+            decision.replicas,
+            decision.limited.or(decision.stabilized).map_or("", |explanation| explanation.reason),
+        )
     }
 
     #[test]
@@ -325,56 +388,56 @@ mod tests {
             (json!({"scaleUp": {"selectPolicy": "Disabled"}}), 5, 9, (5, "ScaleUpLimit")),
             (json!({"scaleUp": {"selectPolicy": "Min"}}), 3, 19, (6, "ScaleUpLimit")),
         ];
-        for (behavior, current, wanted, found) in cases {
+        for (behavior, current, desired, expected) in cases {
             assert_eq!(
-                decide(&mut History::default(), behavior.clone(), current, wanted, 0),
-                found,
-                "{behavior} {current} {wanted}"
+                decide(&mut History::default(), behavior.clone(), current, desired, 0),
+                expected,
+                "{behavior} {current} {desired}"
             );
         }
     }
 
     #[test]
     fn scale_down_is_stabilized_and_rate_limited() {
-        let mut past = History::default();
-        assert_eq!(decide(&mut past, Value::Null, 10, 10, 0), (10, ""));
-        assert_eq!(decide(&mut past, Value::Null, 10, 3, 60), (10, "ScaleDownStabilized"));
-        assert_eq!(decide(&mut past, Value::Null, 10, 3, 301), (3, ""));
-        assert_eq!(decide(&mut past, Value::Null, 3, 1, 1000), (2, "TooFewReplicas"));
-        let at_once = |policy: Value| {
+        let mut history = History::default();
+        assert_eq!(decide(&mut history, Value::Null, 10, 10, 0), (10, ""));
+        assert_eq!(decide(&mut history, Value::Null, 10, 3, 60), (10, "ScaleDownStabilized"));
+        assert_eq!(decide(&mut history, Value::Null, 10, 3, 301), (3, ""));
+        assert_eq!(decide(&mut history, Value::Null, 3, 1, 1000), (2, "TooFewReplicas"));
+        let without_window = |policy: Value| {
             json!({
                 "scaleDown": {"stabilizationWindowSeconds": 0, "policies": [policy]},
             })
         };
-        let two = at_once(json!({"type": "Pods", "value": 2, "periodSeconds": 60}));
-        let mut past = History::default();
-        assert_eq!(decide(&mut past, two.clone(), 10, 3, 0), (8, "ScaleDownLimit"));
-        past.changed(-2, at(0));
+        let two = without_window(json!({"type": "Pods", "value": 2, "periodSeconds": 60}));
+        let mut history = History::default();
+        assert_eq!(decide(&mut history, two.clone(), 10, 3, 0), (8, "ScaleDownLimit"));
+        history.record_scale_event(-2, at(0));
         assert_eq!(
-            decide(&mut past, two.clone(), 8, 3, 30),
+            decide(&mut history, two.clone(), 8, 3, 30),
             (8, "ScaleDownLimit"),
             "the policy allows removing only two pods per minute"
         );
-        assert_eq!(decide(&mut past, two, 8, 3, 61), (6, "ScaleDownLimit"));
-        let tenth = at_once(json!({"type": "Percent", "value": 10, "periodSeconds": 60}));
+        assert_eq!(decide(&mut history, two, 8, 3, 61), (6, "ScaleDownLimit"));
+        let tenth = without_window(json!({"type": "Percent", "value": 10, "periodSeconds": 60}));
         assert_eq!(decide(&mut History::default(), tenth, 15, 3, 0), (13, "ScaleDownLimit"));
     }
 
     #[test]
     fn empty_history_delays_scale_down() {
-        let mut past = History::default();
-        assert_eq!(decide(&mut past, Value::Null, 10, 3, 0), (10, "ScaleDownStabilized"));
-        assert_eq!(decide(&mut past, Value::Null, 10, 3, 299), (10, "ScaleDownStabilized"));
-        assert_eq!(decide(&mut past, Value::Null, 10, 3, 301), (3, ""));
+        let mut history = History::default();
+        assert_eq!(decide(&mut history, Value::Null, 10, 3, 0), (10, "ScaleDownStabilized"));
+        assert_eq!(decide(&mut history, Value::Null, 10, 3, 299), (10, "ScaleDownStabilized"));
+        assert_eq!(decide(&mut history, Value::Null, 10, 3, 301), (3, ""));
     }
 
     #[test]
     fn scale_up_continues_to_recent_recommendation_only_without_behavior() {
-        let mut past = History::default();
-        assert_eq!(decide(&mut past, Value::Null, 2, 15, 0), (4, "ScaleUpLimit"));
-        assert_eq!(decide(&mut past, Value::Null, 4, 4, 15), (8, "ScaleUpLimit"));
+        let mut history = History::default();
+        assert_eq!(decide(&mut history, Value::Null, 2, 15, 0), (4, "ScaleUpLimit"));
+        assert_eq!(decide(&mut history, Value::Null, 4, 4, 15), (8, "ScaleUpLimit"));
         assert_eq!(
-            decide(&mut past, json!({}), 8, 8, 30),
+            decide(&mut history, json!({}), 8, 8, 30),
             (8, ""),
             "with a behavior set, an earlier higher recommendation causes no scale-up"
         );
@@ -383,23 +446,24 @@ mod tests {
     #[test]
     fn percent_policies_round_like_upstream() {
         let rule = |value| {
-            Some(Rules {
-                policies: vec![Policy { r#type: "Percent".into(), value, period_seconds: 60 }],
-                ..Rules::default()
+            Some(ScalingRules {
+                policies: vec![Policy { r#type: PolicyType::Percent, value, period_seconds: 60 }],
+                ..ScalingRules::default()
             })
         };
         let behavior = Behavior { scale_up: rule(10), scale_down: rule(80) };
-        let bounds = Bounds { min_replicas: 1, max_replicas: 1000, behavior: Some(&behavior) };
-        assert_eq!(History::default().decide(100, 900, bounds, at(0)).replicas, 111);
-        assert_eq!(History::default().floor(5, behavior.scale_down.as_ref(), at(0)), 0);
+        let constraints =
+            Constraints { min_replicas: 1, max_replicas: 1000, behavior: Some(&behavior) };
+        assert_eq!(History::default().decide(100, 900, constraints, at(0)).replicas, 111);
+        assert_eq!(History::default().scale_down_limit(5, behavior.scale_down.as_ref(), at(0)), 0);
     }
 
     #[test]
     fn scale_up_honours_stabilization_window() {
         let slow = json!({"scaleUp": {"stabilizationWindowSeconds": 60}});
-        let mut past = History::default();
-        assert_eq!(decide(&mut past, slow.clone(), 3, 3, 0), (3, ""));
-        assert_eq!(decide(&mut past, slow.clone(), 3, 6, 30), (3, "ScaleUpStabilized"));
-        assert_eq!(decide(&mut past, slow, 3, 6, 61), (6, ""));
+        let mut history = History::default();
+        assert_eq!(decide(&mut history, slow.clone(), 3, 3, 0), (3, ""));
+        assert_eq!(decide(&mut history, slow.clone(), 3, 6, 30), (3, "ScaleUpStabilized"));
+        assert_eq!(decide(&mut history, slow, 3, 6, 61), (6, ""));
     }
 }

@@ -5,6 +5,7 @@
 //! adapters register and serve.
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/#support-for-metrics-apis>
 
+use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
@@ -16,26 +17,26 @@ use serde_json::{Value, json};
 
 use super::{
     CustomMetric, Metric, MetricIdentifier, TargetReference,
-    sync::{Failure, Observed, Proposal},
-    usage::{self, Resource, Sample, Target, ceil, float},
+    calculator::{self, CalculationError, Resource, Sample, Target, ceil, to_f64},
+    sync::{MetricFailure, MetricInputs, Proposal},
 };
 use crate::{discovery, model::PodPhase};
 
 /// API path for metrics of Kubernetes objects.
-const CUSTOM: &str = "/apis/custom.metrics.k8s.io";
+const CUSTOM_METRICS_PATH: &str = "/apis/custom.metrics.k8s.io";
 /// API path for metrics that belong to no Kubernetes object.
-const EXTERNAL: &str = "/apis/external.metrics.k8s.io/v1beta1";
+const EXTERNAL_METRICS_PATH: &str = "/apis/external.metrics.k8s.io/v1beta1";
 /// Sample window if the adapter reports none.
-const WINDOW: SignedDuration = SignedDuration::from_secs(60);
+const DEFAULT_WINDOW: SignedDuration = SignedDuration::from_secs(60);
 
 #[derive(Deserialize)]
-struct Values {
-    items: Vec<Measurement>,
+struct MetricValueList {
+    items: Vec<MetricValue>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Measurement {
+struct MetricValue {
     #[serde(default)]
     described_object: TargetReference,
     timestamp: Timestamp,
@@ -44,77 +45,87 @@ struct Measurement {
     value: String,
 }
 
-impl Measurement {
-    fn milli(&self) -> Result<i64, String> {
+impl MetricValue {
+    fn milli(&self) -> Result<i64> {
         self.value
             .parse::<Quantity>()
             .map(Quantity::milli)
-            .map_err(|_| format!("{:?} is not a valid quantity", self.value))
+            .ok()
+            .with_context(|| format!("{:?} is not a valid quantity", self.value))
     }
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Group {
-    preferred_version: Version,
+struct ApiGroup {
+    preferred_version: GroupVersion,
 }
 
 #[derive(Deserialize)]
-struct Version {
+struct GroupVersion {
     version: String,
 }
 
 /// Computes a metric's replica proposal. Returns `None` for resource metrics, which need no
 /// adapter.
-pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Option<Result<Proposal, Failure>> {
-    let namespace = &seen.autoscaler.metadata.namespace;
-    let unable = |what: &str, error: String| format!("unable to get {what}: {error}");
+pub async fn propose(
+    inputs: &MetricInputs<'_>,
+    metric: &Metric,
+) -> Option<Result<Proposal, MetricFailure>> {
+    let namespace = &inputs.autoscaler.metadata.namespace;
+    let fetch_error =
+        |description: &str, error: anyhow::Error| format!("unable to get {description}: {error:#}");
     Some(match (&metric.pods, &metric.object, &metric.external) {
-        (Some(own), _, _) => {
-            let what = format!("metric {}", own.metric.name);
-            of_pods(seen, own).await.map_err(|error| ("FailedGetPodsMetric", unable(&what, error)))
-        }
-        (_, Some(own), _) => {
-            let what = format!("metric {}", own.metric.name);
-            let object = &own.described_object;
-            let whose = format!("on {} {namespace}/{}", object.kind, object.name);
-            of_object(seen, own).await.map_err(|error| {
-                ("FailedGetObjectMetric", format!("{} {whose}", unable(&what, error)))
+        (Some(source), _, _) => {
+            let description = format!("metric {}", source.metric.name);
+            propose_for_pods(inputs, source).await.map_err(|error| MetricFailure {
+                reason: "FailedGetPodsMetric",
+                message: fetch_error(&description, error),
             })
         }
-        (_, _, Some(own)) => {
-            let what = format!(
+        (_, Some(source), _) => {
+            let description = format!("metric {}", source.metric.name);
+            let object = &source.described_object;
+            let location = format!("on {} {namespace}/{}", object.kind, object.name);
+            propose_for_object(inputs, source).await.map_err(|error| MetricFailure {
+                reason: "FailedGetObjectMetric",
+                message: format!("{} {location}", fetch_error(&description, error)),
+            })
+        }
+        (_, _, Some(source)) => {
+            let description = format!(
                 "external metric {namespace}/{}/{}",
-                own.metric.name,
-                format_selector(own.metric.selector.as_ref())
+                source.metric.name,
+                format_selector(source.metric.selector.as_ref())
             );
-            of_external(seen, own)
-                .await
-                .map_err(|error| ("FailedGetExternalMetric", unable(&what, error)))
+            propose_for_external(inputs, source).await.map_err(|error| MetricFailure {
+                reason: "FailedGetExternalMetric",
+                message: fetch_error(&description, error),
+            })
         }
         _ => return None,
     })
 }
 
 /// The error prefix for a custom or external metric that could not be fetched.
-pub fn missing(metric: &Metric) -> String {
-    let is_shared = |own: &CustomMetric| own.target.average_value.is_some();
+pub fn error_prefix(metric: &Metric) -> String {
+    let has_average_target = |source: &CustomMetric| source.target.average_value.is_some();
     match (&metric.object, &metric.external) {
-        (Some(own), _) if is_shared(own) => {
+        (Some(source), _) if has_average_target(source) => {
             format!(
                 "failed to get object metric value: failed to get {} object metric",
-                own.metric.name
+                source.metric.name
             )
         }
         (Some(_), _) => "failed to get object metric value".to_owned(),
-        (_, Some(own)) => {
-            let name = &own.metric.name;
-            let what = if is_shared(own) {
+        (_, Some(source)) => {
+            let name = &source.metric.name;
+            let description = if has_average_target(source) {
                 format!("{name} external metric")
             } else {
                 format!("external metric {name}")
             };
-            format!("failed to get {name} external metric value: failed to get {what}")
+            format!("failed to get {name} external metric value: failed to get {description}")
         }
         _ => "failed to get pods metric value".to_owned(),
     }
@@ -126,100 +137,118 @@ fn format_selector(selector: Option<&Value>) -> String {
 }
 
 /// `Pods` metric: per-pod values, averaged like resource usage.
-async fn of_pods(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
-    let wanted =
-        quantity(own.target.average_value.as_ref())?.ok_or("the target has no averageValue")?;
-    let place = format!(
+async fn propose_for_pods(inputs: &MetricInputs<'_>, source: &CustomMetric) -> Result<Proposal> {
+    let target_average = parse_target(source.target.average_value.as_ref())?
+        .context("the target has no averageValue")?;
+    let subpath = format!(
         "namespaces/{}/pods/*/{}",
-        seen.autoscaler.metadata.namespace,
-        path_segment(&own.metric.name)?
+        inputs.autoscaler.metadata.namespace,
+        path_segment(&source.metric.name).map_err(anyhow::Error::msg)?
     );
-    let query =
-        [("labelSelector", seen.selector.to_owned()), ("metricLabelSelector", labels(&own.metric))];
+    let query = [
+        ("labelSelector", inputs.selector.to_owned()),
+        ("metricLabelSelector", selector_query(&source.metric)),
+    ];
     let mut samples = std::collections::BTreeMap::new();
-    for one in custom(seen, &place, &query).await? {
-        let window = one.window_seconds.map_or(WINDOW, SignedDuration::from_secs);
-        let sample = Sample { milli: one.milli()?, at: one.timestamp, window };
-        samples.insert(one.described_object.name, sample);
+    for value in fetch_custom_values(inputs, &subpath, &query).await? {
+        let window = value.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
+        let sample = Sample { milli: value.milli()?, at: value.timestamp, window };
+        samples.insert(value.described_object.name, sample);
     }
-    let any = Resource { name: "", container: None };
-    let target = Target::Average(wanted);
-    let answer = usage::replicas(
-        seen.spec_replicas,
-        seen.pods,
+    let unnamed_resource = Resource { name: "", container: None };
+    let target = Target::Average(target_average);
+    let calculation = calculator::calculate_replicas(
+        inputs.spec_replicas,
+        inputs.pods,
         &samples,
-        any,
+        unnamed_resource,
         target,
-        seen.tolerances,
-        seen.now,
+        inputs.tolerances,
+        inputs.now,
     )?;
-    let current = json!({ "averageValue": text(answer.average) });
+    let current = json!({ "averageValue": format_milli(calculation.average) });
     Ok(Proposal {
-        replicas: answer.replicas,
-        name: format!("pods metric {}", own.metric.name),
-        status: json!({ "type": "Pods", "pods": { "metric": own.metric, "current": current } }),
+        replicas: calculation.replicas,
+        name: format!("pods metric {}", source.metric.name),
+        status: json!({ "type": "Pods", "pods": { "metric": source.metric, "current": current } }),
     })
 }
 
 /// `Object` metric: a single value from one object, such as an Ingress.
-async fn of_object(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
-    let object = &own.described_object;
-    let namespace = &seen.autoscaler.metadata.namespace;
-    let metric = path_segment(&own.metric.name)?;
-    let place = if object.kind == "Namespace" && !object.api_version.contains('/') {
+async fn propose_for_object(inputs: &MetricInputs<'_>, source: &CustomMetric) -> Result<Proposal> {
+    let object = &source.described_object;
+    let namespace = &inputs.autoscaler.metadata.namespace;
+    let metric = path_segment(&source.metric.name).map_err(anyhow::Error::msg)?;
+    let subpath = if object.kind == "Namespace" && !object.api_version.contains('/') {
         format!("namespaces/{namespace}/metrics/{metric}")
     } else {
-        let found = discovery::resolve_kind(seen.client, &object.api_version, &object.kind).await;
-        let key = found.map_err(|error| error.to_string())?;
+        let key = discovery::resolve_kind(inputs.client, &object.api_version, &object.kind).await?;
         let resource = if key.group.is_empty() {
             key.plural.to_owned()
         } else {
             format!("{}.{}", key.plural, key.group)
         };
-        format!("namespaces/{namespace}/{resource}/{}/{metric}", path_segment(&object.name)?)
+        format!(
+            "namespaces/{namespace}/{resource}/{}/{metric}",
+            path_segment(&object.name).map_err(anyhow::Error::msg)?
+        )
     };
-    let values = custom(seen, &place, &[("metricLabelSelector", labels(&own.metric))]).await?;
-    let (replicas, current) = replicas_for_total(seen, own, values[0].milli()?)?;
-    let name = match own.target.average_value {
+    let values = fetch_custom_values(
+        inputs,
+        &subpath,
+        &[("metricLabelSelector", selector_query(&source.metric))],
+    )
+    .await?;
+    let (replicas, current) = replicas_for_total(inputs, source, values[0].milli()?)?;
+    let name = match source.target.average_value {
         Some(_) => format!(
             "external metric {}({})",
-            own.metric.name,
-            format_selector(own.metric.selector.as_ref())
+            source.metric.name,
+            format_selector(source.metric.selector.as_ref())
         ),
-        None => format!("{} metric {}", object.kind, own.metric.name),
+        None => format!("{} metric {}", object.kind, source.metric.name),
     };
     Ok(Proposal {
         replicas,
         name,
         status: json!({
             "type": "Object",
-            "object": { "metric": own.metric, "describedObject": object, "current": current },
+            "object": { "metric": source.metric, "describedObject": object, "current": current },
         }),
     })
 }
 
 /// `External` metric: the sum of the series from a source outside the cluster, such as a queue.
-async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal, String> {
+async fn propose_for_external(
+    inputs: &MetricInputs<'_>,
+    source: &CustomMetric,
+) -> Result<Proposal> {
     let path = format!(
-        "{EXTERNAL}/namespaces/{}/{}",
-        seen.autoscaler.metadata.namespace,
-        path_segment(&own.metric.name)?
+        "{EXTERNAL_METRICS_PATH}/namespaces/{}/{}",
+        inputs.autoscaler.metadata.namespace,
+        path_segment(&source.metric.name).map_err(anyhow::Error::msg)?
     );
-    let values = values(seen, &path, &[("labelSelector", labels(&own.metric))], "external").await?;
+    let values = fetch_values(
+        inputs,
+        &path,
+        &[("labelSelector", selector_query(&source.metric))],
+        "external",
+    )
+    .await?;
     let total = values
         .iter()
-        .try_fold(0_i64, |sum, one| Ok::<_, String>(sum.saturating_add(one.milli()?)))?;
-    let (replicas, current) = replicas_for_total(seen, own, total)?;
+        .try_fold(0_i64, |sum, value| anyhow::Ok(sum.saturating_add(value.milli()?)))?;
+    let (replicas, current) = replicas_for_total(inputs, source, total)?;
     Ok(Proposal {
         replicas,
         name: format!(
             "external metric {}({})",
-            own.metric.name,
-            format_selector(own.metric.selector.as_ref())
+            source.metric.name,
+            format_selector(source.metric.selector.as_ref())
         ),
         status: json!({
             "type": "External",
-            "external": { "metric": own.metric, "current": current },
+            "external": { "metric": source.metric, "current": current },
         }),
     })
 }
@@ -227,53 +256,53 @@ async fn of_external(seen: &Observed<'_>, own: &CustomMetric) -> Result<Proposal
 /// Returns the replica count and the `current` status for a workload-wide value `total`, in
 /// milli-units.
 fn replicas_for_total(
-    seen: &Observed<'_>,
-    own: &CustomMetric,
+    inputs: &MetricInputs<'_>,
+    source: &CustomMetric,
     total: i64,
-) -> Result<(i64, Value), String> {
-    if let Some(wanted) = quantity(own.target.average_value.as_ref())? {
-        let ratio = float(total) / (float(wanted) * float(seen.status_replicas));
-        let replicas = if seen.tolerances.accept(ratio) {
-            seen.status_replicas
+) -> Result<(i64, Value)> {
+    if let Some(target) = parse_target(source.target.average_value.as_ref())? {
+        let ratio = to_f64(total) / (to_f64(target) * to_f64(inputs.status_replicas));
+        let replicas = if inputs.tolerances.contains_ratio(ratio) {
+            inputs.status_replicas
         } else {
-            ceil(float(total) / float(wanted))
+            ceil(to_f64(total) / to_f64(target))
         };
-        let each = ceil(float(total) / float(seen.status_replicas.max(1)));
-        return Ok((replicas, json!({ "averageValue": text(each) })));
+        let average = ceil(to_f64(total) / to_f64(inputs.status_replicas.max(1)));
+        return Ok((replicas, json!({ "averageValue": format_milli(average) })));
     }
-    let wanted = quantity(own.target.value.as_ref())?
-        .ok_or("the target has neither value nor averageValue")?;
-    let ratio = float(total) / float(wanted);
-    let current = json!({ "value": text(total) });
-    if seen.spec_replicas == 0 {
+    let target = parse_target(source.target.value.as_ref())?
+        .context("the target has neither value nor averageValue")?;
+    let ratio = to_f64(total) / to_f64(target);
+    let current = json!({ "value": format_milli(total) });
+    if inputs.spec_replicas == 0 {
         return Ok((ceil(ratio), current));
     }
-    if seen.tolerances.accept(ratio) {
-        return Ok((seen.spec_replicas, current));
+    if inputs.tolerances.contains_ratio(ratio) {
+        return Ok((inputs.spec_replicas, current));
     }
-    if seen.pods.is_empty() {
-        return Err("no pods returned by selector while calculating replica count".to_owned());
+    if inputs.pods.is_empty() {
+        return Err(CalculationError::NoPods.into());
     }
-    let ready = seen
+    let ready = inputs
         .pods
         .iter()
         .filter(|pod| pod.status.phase == PodPhase::Running && pod.is_ready())
         .count();
-    Ok((ceil(ratio * float(usage::length(ready))), current))
+    Ok((ceil(ratio * to_f64(calculator::count_to_i64(ready))), current))
 }
 
 /// Parses an optional target quantity into milli-units. It must be positive.
-fn quantity(text: Option<&String>) -> Result<Option<i64>, String> {
+fn parse_target(text: Option<&String>) -> Result<Option<i64>> {
     let Some(text) = text else { return Ok(None) };
-    let found = text.parse::<Quantity>().ok().map(Quantity::milli).filter(|milli| *milli > 0);
-    found.map(Some).ok_or_else(|| format!("invalid target value {text:?}"))
+    let parsed = text.parse::<Quantity>().ok().map(Quantity::milli).filter(|milli| *milli > 0);
+    parsed.map(Some).with_context(|| format!("invalid target value {text:?}"))
 }
 
-fn text(milli: i64) -> String {
+fn format_milli(milli: i64) -> String {
     Quantity::from_milli(milli).to_string()
 }
 
-fn labels(metric: &MetricIdentifier) -> String {
+fn selector_query(metric: &MetricIdentifier) -> String {
     metric
         .selector
         .as_ref()
@@ -282,39 +311,42 @@ fn labels(metric: &MetricIdentifier) -> String {
 }
 
 /// Fetches a custom metric with the adapter's preferred API version. Returns at least one value.
-async fn custom(
-    seen: &Observed<'_>,
-    place: &str,
+async fn fetch_custom_values(
+    inputs: &MetricInputs<'_>,
+    subpath: &str,
     query: &[(&str, String)],
-) -> Result<Vec<Measurement>, String> {
-    let group: Group = get(seen, CUSTOM, "custom").await?;
-    values(seen, &format!("{CUSTOM}/{}/{place}", group.preferred_version.version), query, "custom")
-        .await
+) -> Result<Vec<MetricValue>> {
+    let group: ApiGroup = get(inputs, CUSTOM_METRICS_PATH, "custom").await?;
+    fetch_values(
+        inputs,
+        &format!("{CUSTOM_METRICS_PATH}/{}/{subpath}", group.preferred_version.version),
+        query,
+        "custom",
+    )
+    .await
 }
 
-async fn values(
-    seen: &Observed<'_>,
+async fn fetch_values(
+    inputs: &MetricInputs<'_>,
     path: &str,
     query: &[(&str, String)],
     api: &str,
-) -> Result<Vec<Measurement>, String> {
-    let given = query.iter().filter(|(_, value)| !value.is_empty());
-    let query: Vec<_> = given
+) -> Result<Vec<MetricValue>> {
+    let parameters = query.iter().filter(|(_, value)| !value.is_empty());
+    let query: Vec<_> = parameters
         .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, NON_ALPHANUMERIC)))
         .collect();
-    let found: Values = get(seen, &format!("{path}?{}", query.join("&")), api).await?;
-    if found.items.is_empty() {
-        Err(format!("no metrics returned from {api} metrics API"))
-    } else {
-        Ok(found.items)
+    let list: MetricValueList = get(inputs, &format!("{path}?{}", query.join("&")), api).await?;
+    if list.items.is_empty() {
+        bail!("no metrics returned from {api} metrics API");
     }
+    Ok(list.items)
 }
 
-async fn get<T: DeserializeOwned>(seen: &Observed<'_>, path: &str, api: &str) -> Result<T, String> {
-    let failed = |error: String| format!("unable to fetch metrics from {api} metrics API: {error}");
-    let body = seen.client.request(Method::GET, path.to_owned(), "", Bytes::new()).await;
-    serde_json::from_slice(&body.map_err(|error| failed(error.to_string()))?)
-        .map_err(|error| failed(error.to_string()))
+async fn get<T: DeserializeOwned>(inputs: &MetricInputs<'_>, path: &str, api: &str) -> Result<T> {
+    let error_context = || format!("unable to fetch metrics from {api} metrics API");
+    let body = inputs.client.request(Method::GET, path.to_owned(), "", Bytes::new()).await;
+    serde_json::from_slice(&body.with_context(error_context)?).with_context(error_context)
 }
 
 #[cfg(test)]
@@ -324,7 +356,7 @@ mod tests {
 
     /// Runs the controller on a Deployment with two ready pods until the HPA's status has
     /// `replicas` and `current`.
-    async fn follows(
+    async fn assert_scales_to(
         metric: Value,
         documents: [(&'static str, Value); 2],
         replicas: i64,
@@ -359,14 +391,15 @@ mod tests {
         let scale =
             json!({"spec": {"replicas": 2}, "status": {"replicas": 2, "selector": "app=web"}});
         let scale = ("/apis/apps/v1/namespaces/n/deployments/web/scale", scale);
-        let is_reported = |one: &Value| {
-            let shown = one["status"]["currentMetrics"][0].as_object().and_then(|shown| {
-                shown
-                    .iter()
-                    .find(|(name, _)| *name != "type")
-                    .map(|(_, own)| own["current"] == current)
-            });
-            one["status"]["desiredReplicas"] == replicas && shown == Some(true)
+        let is_reported = |hpa: &Value| {
+            let metric_status =
+                hpa["status"]["currentMetrics"][0].as_object().and_then(|metric_status| {
+                    metric_status
+                        .iter()
+                        .find(|(name, _)| *name != "type")
+                        .map(|(_, source)| source["current"] == current)
+                });
+            hpa["status"]["desiredReplicas"] == replicas && metric_status == Some(true)
         };
         let objects = [autoscaler, deployment, pod("a"), pod("b")];
         let autoscalers = ("autoscaling/v2/horizontalpodautoscalers", "n/web");
@@ -387,10 +420,10 @@ mod tests {
             "matchLabels": {"a": "b"},
             "matchExpressions": [{"key": "c", "operator": "In", "values": ["d", "e"]}],
         });
-        let wanted = "&LabelSelector{MatchLabels:map[string]string{a: b,},\
+        let expected = "&LabelSelector{MatchLabels:map[string]string{a: b,},\
                       MatchExpressions:[]LabelSelectorRequirement{LabelSelectorRequirement{Key:c,\
                       Operator:In,Values:[d e],},},}";
-        assert_eq!(format_selector(Some(&selector)), wanted);
+        assert_eq!(format_selector(Some(&selector)), expected);
     }
 
     fn value(value: &str, name: &str) -> Value {
@@ -411,16 +444,22 @@ mod tests {
                 "external": {"metric": {"name": "jobs"}, "target": target},
             })
         };
-        let of_each = metric(json!({"type": "AverageValue", "averageValue": "15"}));
-        follows(
-            of_each,
+        let average_target = metric(json!({"type": "AverageValue", "averageValue": "15"}));
+        assert_scales_to(
+            average_target,
             [(path, values.clone()), ("/", Value::Null)],
             3,
             json!({"averageValue": "20250m"}),
         )
         .await;
-        let of_all = metric(json!({"type": "Value", "value": "27"}));
-        follows(of_all, [(path, values), ("/", Value::Null)], 3, json!({"value": "40500m"})).await;
+        let total_target = metric(json!({"type": "Value", "value": "27"}));
+        assert_scales_to(
+            total_target,
+            [(path, values), ("/", Value::Null)],
+            3,
+            json!({"value": "40500m"}),
+        )
+        .await;
     }
 
     #[tokio::test(start_paused = true)]
@@ -432,7 +471,8 @@ mod tests {
         let target = json!({"type": "AverageValue", "averageValue": "10"});
         let metric =
             json!({"type": "Pods", "pods": {"metric": {"name": "requests"}, "target": target}});
-        follows(metric, [group.clone(), (path, values)], 4, json!({"averageValue": "20"})).await;
+        assert_scales_to(metric, [group.clone(), (path, values)], 4, json!({"averageValue": "20"}))
+            .await;
         let path = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/n/ingresses.networking.k8s.io/main/requests";
         let object =
             json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "name": "main"});
@@ -442,7 +482,7 @@ mod tests {
             "target": {"type": "Value", "value": "10"},
         });
         let metric = json!({"type": "Object", "object": metric});
-        follows(
+        assert_scales_to(
             metric,
             [group, (path, json!({"items": [value("20", "main")]}))],
             4,
@@ -459,7 +499,7 @@ mod tests {
             "type": "External",
             "external": {"metric": {"name": "queue|jobs?a b"}, "target": target},
         });
-        follows(
+        assert_scales_to(
             metric,
             [(path, json!({"items": [value("20", "")]})), ("/", Value::Null)],
             4,

@@ -1,16 +1,16 @@
 //! The HorizontalPodAutoscaler controller: scales a workload to match the usage of its pods.
 //!
 //! Reads the autoscaler, its target's scale and pod usage from `metrics.k8s.io`; writes the scale
-//! and the autoscaler's status. [`usage`] computes replicas from usage, [`custom`] from other
+//! and the autoscaler's status. [`calculator`] computes replicas from usage, [`custom`] from other
 //! metrics, [`behavior`] limits the rate of change, and [`sync`] makes the API calls.
 //! <https://kubernetes.io/docs/tasks/run-application/horizontal-pod-autoscale/>
 
 pub mod behavior;
+pub mod calculator;
 mod custom;
 mod report;
 mod resource;
 mod sync;
-pub mod usage;
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use self::behavior::Behavior;
 use crate::{
     context::context,
-    model::{Meta, objects},
+    model::{Meta, objects, open_enum},
 };
 
 context!(Context reads autoscalers, pods);
@@ -58,12 +58,16 @@ pub struct TargetReference {
     pub name: String,
 }
 
+open_enum! {
+    MetricSourceType { Resource, ContainerResource, Pods, Object, External }
+}
+
 /// An entry of `spec.metrics`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Metric {
-    /// Selects the source field: `Resource`, `ContainerResource`, `Pods`, `Object` or `External`.
-    pub r#type: String,
+    /// Selects one of the following fields.
+    pub r#type: MetricSourceType,
     /// Resource usage summed over all containers of each pod.
     pub resource: Option<ResourceMetric>,
     /// Resource usage of one named container in each pod.

@@ -5,7 +5,10 @@ use kontiki_api::resources::HORIZONTAL_POD_AUTOSCALERS;
 use kontiki_client::{Error, events::EventType};
 use serde_json::{Value, json};
 
-use super::{HorizontalPodAutoscaler, behavior::Decision};
+use super::{
+    HorizontalPodAutoscaler,
+    behavior::{Decision, Explanation},
+};
 use crate::{
     autoscaler::Context,
     conditional_write::write_status,
@@ -15,7 +18,7 @@ use crate::{
 
 /// The result of one sync.
 #[derive(Default)]
-pub struct Outcome {
+pub struct SyncResult {
     /// The target's `spec.replicas` before the sync.
     pub current: i64,
     /// The new `status.desiredReplicas`; `None` keeps the previous value.
@@ -27,7 +30,7 @@ pub struct Outcome {
 }
 
 /// Collects the conditions of one sync, and records its events.
-pub struct Report<'a> {
+pub struct Reporter<'a> {
     pub conditions: Vec<Condition>,
     /// Start time of the sync.
     pub now: Timestamp,
@@ -35,7 +38,7 @@ pub struct Report<'a> {
     pub context: &'a Context,
 }
 
-impl Report<'_> {
+impl Reporter<'_> {
     pub fn record_event(&self, type_: EventType, reason: &str, message: String) {
         self.context.recorder.by("horizontal-pod-autoscaler").event(
             &reference(&self.autoscaler.metadata, HORIZONTAL_POD_AUTOSCALERS),
@@ -45,20 +48,22 @@ impl Report<'_> {
         );
     }
 
-    /// Sets a condition; `holds` is its status.
-    pub fn set(&mut self, kind: &str, holds: bool, reason: &str, message: String) {
-        Condition::set(&mut self.conditions, kind, holds.into(), reason, message, self.now);
+    pub fn set_condition(&mut self, kind: &str, is_true: bool, reason: &str, message: String) {
+        Condition::set(&mut self.conditions, kind, is_true.into(), reason, message, self.now);
     }
 
     /// Sets the AbleToScale and ScalingLimited conditions from a decision.
     pub fn apply_decision(&mut self, decision: &Decision) {
-        let (reason, words) = decision
-            .stabilized
-            .unwrap_or(("ReadyForNewScale", "recommended size matches current size"));
-        self.set("AbleToScale", true, reason, words.to_owned());
+        let Explanation { reason, message } = decision.stabilized.unwrap_or(Explanation {
+            reason: "ReadyForNewScale",
+            message: "recommended size matches current size",
+        });
+        self.set_condition("AbleToScale", true, reason, message.to_owned());
         match decision.limited {
-            Some((reason, words)) => self.set("ScalingLimited", true, reason, words.to_owned()),
-            None => self.set(
+            Some(Explanation { reason, message }) => {
+                self.set_condition("ScalingLimited", true, reason, message.to_owned())
+            }
+            None => self.set_condition(
                 "ScalingLimited",
                 false,
                 "DesiredWithinRange",
@@ -68,21 +73,27 @@ impl Report<'_> {
     }
 
     /// Writes the status. Without an `outcome`, only the conditions change.
-    pub async fn write(self, outcome: Option<Outcome>) -> Result<(), Error> {
+    pub async fn write(self, outcome: Option<SyncResult>) -> Result<(), Error> {
         let meta = &self.autoscaler.metadata;
-        let mut want = json!({ "conditions": self.conditions });
+        let mut status = json!({ "conditions": self.conditions });
         if let Some(outcome) = outcome {
-            want["observedGeneration"] = json!(meta.generation);
-            want["currentReplicas"] = json!(outcome.current);
-            want["currentMetrics"] = json!(outcome.metrics);
+            status["observedGeneration"] = json!(meta.generation);
+            status["currentReplicas"] = json!(outcome.current);
+            status["currentMetrics"] = json!(outcome.metrics);
             if let Some(desired) = outcome.desired {
-                want["desiredReplicas"] = json!(desired);
+                status["desiredReplicas"] = json!(desired);
             }
             if outcome.scaled {
-                want["lastScaleTime"] = json!(truncate_to_seconds(self.now));
+                status["lastScaleTime"] = json!(truncate_to_seconds(self.now));
             }
         }
-        write_status(self.context, HORIZONTAL_POD_AUTOSCALERS, meta, &self.autoscaler.status, &want)
-            .await
+        write_status(
+            self.context,
+            HORIZONTAL_POD_AUTOSCALERS,
+            meta,
+            &self.autoscaler.status,
+            &status,
+        )
+        .await
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
@@ -10,9 +11,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Metric, ResourceMetric,
-    sync::{Failure, Observed, Proposal},
-    usage::{self, Calculation, Resource, Sample, Target},
+    Metric, MetricSourceType, ResourceMetric,
+    calculator::{self, Calculation, Resource, Sample, Target},
+    sync::{MetricFailure, MetricInputs, Proposal},
 };
 
 #[derive(Deserialize)]
@@ -36,28 +37,28 @@ struct ContainerMetrics {
 }
 
 /// The source of a `Resource` or `ContainerResource` metric.
-fn resource(metric: &Metric) -> Option<&ResourceMetric> {
-    match metric.r#type.as_str() {
-        "Resource" => metric.resource.as_ref(),
-        "ContainerResource" => metric.container_resource.as_ref(),
+fn resource_source(metric: &Metric) -> Option<&ResourceMetric> {
+    match metric.r#type {
+        MetricSourceType::Resource => metric.resource.as_ref(),
+        MetricSourceType::ContainerResource => metric.container_resource.as_ref(),
         _ => None,
     }
 }
 
-fn metric_status(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> Value {
-    let value = Quantity::from_milli(answer.average);
-    let value = if own.name == "memory" { value.to_binary() } else { value.to_string() };
-    let current = json!({ "averageUtilization": answer.utilization, "averageValue": value });
-    match metric.r#type.as_str() {
-        "Resource" => {
-            json!({ "type": "Resource", "resource": { "name": own.name, "current": current } })
+fn metric_status(metric: &Metric, source: &ResourceMetric, calculation: Calculation) -> Value {
+    let value = Quantity::from_milli(calculation.average);
+    let value = if source.name == "memory" { value.to_binary() } else { value.to_string() };
+    let current = json!({ "averageUtilization": calculation.utilization, "averageValue": value });
+    match metric.r#type {
+        MetricSourceType::Resource => {
+            json!({ "type": "Resource", "resource": { "name": source.name, "current": current } })
         }
         _ => {
             json!({
                 "type": "ContainerResource",
                 "containerResource": {
-                    "name": own.name,
-                    "container": own.container,
+                    "name": source.name,
+                    "container": source.container,
                     "current": current,
                 },
             })
@@ -66,25 +67,35 @@ fn metric_status(metric: &Metric, own: &ResourceMetric, answer: Calculation) -> 
 }
 
 /// Computes the replica proposal for a resource metric.
-pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, Failure> {
-    let Some(own) = resource(metric) else {
-        return Err((
-            "InvalidMetricSourceType",
-            format!("unknown metric source type {:?}", metric.r#type),
-        ));
+pub async fn propose(
+    inputs: &MetricInputs<'_>,
+    metric: &Metric,
+) -> Result<Proposal, MetricFailure> {
+    let Some(source) = resource_source(metric) else {
+        return Err(MetricFailure {
+            reason: "InvalidMetricSourceType",
+            message: format!("unknown metric source type {:?}", metric.r#type.as_str()),
+        });
     };
-    let reason = if metric.r#type == "Resource" {
+    let reason = if metric.r#type == MetricSourceType::Resource {
         "FailedGetResourceMetric"
     } else {
         "FailedGetContainerResourceMetric"
     };
-    let sought = if own.target.average_value.is_some() { "usage" } else { "utilization" };
-    let fail = |error: String| (reason, format!("failed to get {} {sought}: {error}", own.name));
-    let container = (metric.r#type == "ContainerResource").then_some(own.container.as_str());
-    let (target, kind) = match (own.target.average_utilization, &own.target.average_value) {
+    let measure = if source.target.average_value.is_some() { "usage" } else { "utilization" };
+    let fail = |error: anyhow::Error| MetricFailure {
+        reason,
+        message: format!("failed to get {} {measure}: {error:#}", source.name),
+    };
+    let container =
+        (metric.r#type == MetricSourceType::ContainerResource).then_some(source.container.as_str());
+    let (target, description) = match (
+        source.target.average_utilization,
+        &source.target.average_value,
+    ) {
         (_, Some(value)) => {
             let value: Quantity =
-                value.parse().map_err(|_| fail("the target is not a valid quantity".to_owned()))?;
+                value.parse().map_err(|_| fail(anyhow!("the target is not a valid quantity")))?;
             (Target::Average(value.milli()), "resource")
         }
         (Some(utilization), None) if container.is_some() => (
@@ -95,67 +106,69 @@ pub async fn propose(seen: &Observed<'_>, metric: &Metric) -> Result<Proposal, F
             (Target::Utilization(utilization), "resource utilization (percentage of request)")
         }
         (None, None) => {
-            let words = "invalid resource metric source: neither an average utilization target \
+            let message = "invalid resource metric source: neither an average utilization target \
                          nor an average value (usage) target was set";
-            return Err((reason, words.to_owned()));
+            return Err(MetricFailure { reason, message: message.to_owned() });
         }
     };
-    let samples = samples(seen, &own.name, container).await.map_err(fail)?;
-    let resource = Resource { name: &own.name, container };
-    let answer = usage::replicas(
-        seen.spec_replicas,
-        seen.pods,
+    let samples = fetch_samples(inputs, &source.name, container).await.map_err(fail)?;
+    let resource = Resource { name: &source.name, container };
+    let calculation = calculator::calculate_replicas(
+        inputs.spec_replicas,
+        inputs.pods,
         &samples,
         resource,
         target,
-        seen.tolerances,
-        seen.now,
+        inputs.tolerances,
+        inputs.now,
     )
-    .map_err(fail)?;
+    .map_err(|error| fail(error.into()))?;
     Ok(Proposal {
-        replicas: answer.replicas,
-        name: format!("{} {kind}", own.name),
-        status: metric_status(metric, own, answer),
+        replicas: calculation.replicas,
+        name: format!("{} {description}", source.name),
+        status: metric_status(metric, source, calculation),
     })
 }
 
 /// Fetches usage samples from `metrics.k8s.io`, keyed by pod name.
-async fn samples(
-    seen: &Observed<'_>,
+async fn fetch_samples(
+    inputs: &MetricInputs<'_>,
     resource: &str,
     container: Option<&str>,
-) -> Result<BTreeMap<String, Sample>, String> {
+) -> anyhow::Result<BTreeMap<String, Sample>> {
     let params = kontiki_client::ListParams {
-        label_selector: seen.selector.to_owned(),
+        label_selector: inputs.selector.to_owned(),
         ..Default::default()
     };
-    let namespace = &seen.autoscaler.metadata.namespace;
+    let namespace = &inputs.autoscaler.metadata.namespace;
     let path =
         format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?{}", params.query());
-    let failed = |error: String| {
+    let error_context = || {
         format!(
             "unable to get metrics for resource {resource}: unable to fetch metrics from resource \
-             metrics API: {error}"
+             metrics API"
         )
     };
-    let body = seen
+    let body = inputs
         .client
         .request(Method::GET, path, "", Bytes::new())
         .await
-        .map_err(|error| failed(error.to_string()))?;
-    let list: MetricsList =
-        serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))?;
+        .with_context(error_context)?;
+    let list: MetricsList = serde_json::from_slice(&body).with_context(error_context)?;
     if list.items.is_empty() {
-        return Err(format!(
+        bail!(
             "unable to get metrics for resource {resource}: no metrics returned from resource \
              metrics API"
-        ));
+        );
     }
     let sample = |pod: PodMetrics| {
-        let own = pod.containers.iter().filter(|one| container.is_none_or(|name| one.name == name));
+        let containers = pod
+            .containers
+            .iter()
+            .filter(|metrics| container.is_none_or(|name| metrics.name == name));
         // Skip the pod if any selected container has no sample.
-        let used: Option<Vec<i64>> = own
-            .map(|one| Some(one.usage.get(resource)?.parse::<Quantity>().ok()?.milli()))
+        let used: Option<Vec<i64>> = containers
+            .map(|metrics| Some(metrics.usage.get(resource)?.parse::<Quantity>().ok()?.milli()))
             .collect();
         let used = used.filter(|used| !used.is_empty())?;
         let window = pod.window.parse::<SignedDuration>().unwrap_or(SignedDuration::from_secs(30));

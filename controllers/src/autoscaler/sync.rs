@@ -17,11 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     HorizontalPodAutoscaler, Metric,
-    behavior::{Bounds, History, Rules},
+    behavior::{Constraints, History, ScalingRules},
+    calculator::Tolerances,
     custom,
-    report::{Outcome, Report},
+    report::{Reporter, SyncResult},
     resource,
-    usage::Tolerances,
 };
 use crate::{
     autoscaler::Context,
@@ -35,65 +35,72 @@ use crate::{
 /// Sync period of each HPA.
 const SYNC_PERIOD: Duration = Duration::from_secs(15);
 /// Default relative deviation from the target below which no scaling happens.
-const TOLERANCE: f64 = 0.1;
+const DEFAULT_TOLERANCE: f64 = 0.1;
 
 /// Per-HPA state that is kept between syncs.
 type HpaStates = Arc<Mutex<HashMap<ObjectKey, HpaState>>>;
 
 #[derive(Default)]
 struct HpaState {
-    past: History,
+    history: History,
     /// The label selector of the scale target's pods.
     selector: Option<LabelSelector>,
 }
 
-/// A failure: the reason of a condition and its message.
-pub(super) type Failure = (&'static str, String);
+/// Why a metric proposes no replica count, as the reason and message of a condition.
+#[derive(Default)]
+pub(super) struct MetricFailure {
+    pub reason: &'static str,
+    pub message: String,
+}
 
 pub(super) fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("horizontalpodautoscaling");
-    let add = Arc::clone(&queue);
+    let enqueue = Arc::clone(&queue);
     context.autoscalers.on_change(move |change| {
-        let project = |one: &Arc<HorizontalPodAutoscaler>| one.spec.clone();
+        let project = |object: &Arc<HorizontalPodAutoscaler>| object.spec.clone();
         // Ignore status updates, which this controller writes itself.
         if change.old.as_ref().map(project) != change.new.as_ref().map(project) {
-            add.add(change.key.clone());
+            enqueue.add(change.key.clone());
         }
     });
     let context = Arc::clone(context);
-    let memory = HpaStates::default();
+    let states = HpaStates::default();
     Box::pin(async move {
         run::run(queue, "horizontalpodautoscaling", cancel, move |key| {
-            reconcile(Arc::clone(&context), Arc::clone(&memory), key)
+            reconcile(Arc::clone(&context), Arc::clone(&states), key)
         })
         .await;
     })
 }
 
 /// Resolves `scaleTargetRef` to its API resource.
-async fn target(
+async fn resolve_target(
     context: &Context,
     autoscaler: &HorizontalPodAutoscaler,
 ) -> Result<ResourceKey, Error> {
     let reference = &autoscaler.spec.scale_target_ref;
     let group = reference.api_version.split_once('/').map_or("", |(group, _)| group);
-    let is = |key: &ResourceKey| key.kind == reference.kind && key.group == group;
-    if let Some(known) = discovery::built_in().into_iter().map(|served| served.key).find(is) {
-        return Ok(known);
+    let is_target = |key: &ResourceKey| key.kind == reference.kind && key.group == group;
+    if let Some(built_in) =
+        discovery::built_in().into_iter().map(|served| served.key).find(is_target)
+    {
+        return Ok(built_in);
     }
     let missing = || {
         Error::Configuration(format!("no matches for kind {:?} in group {group:?}", reference.kind))
     };
-    discovery::find(context.client(), group, is).await?.ok_or_else(missing)
+    discovery::find(context.client(), group, is_target).await?.ok_or_else(missing)
 }
 
-async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> ReconcileResult {
+async fn reconcile(context: Arc<Context>, states: HpaStates, key: ObjectKey) -> ReconcileResult {
     let Some(autoscaler) = context.autoscalers.get(&key.namespace, &key.name) else {
-        memory.lock().remove(&key);
+        states.lock().remove(&key);
         return Ok(None);
     };
-    let (now, began) = (Timestamp::now(), Instant::now());
-    let mut report = Report {
+    let now = Timestamp::now();
+    let started_at = Instant::now();
+    let mut reporter = Reporter {
         conditions: conditions(&autoscaler.status),
         now,
         autoscaler: &autoscaler,
@@ -101,55 +108,57 @@ async fn reconcile(context: Arc<Context>, memory: HpaStates, key: ObjectKey) -> 
     };
     let name = &autoscaler.spec.scale_target_ref.name;
     let scale = async {
-        let resource = target(&context, &autoscaler).await?;
+        let resource = resolve_target(&context, &autoscaler).await?;
         Ok::<_, Error>((
             resource,
             scale::read(context.client(), resource, &key.namespace, name).await?,
         ))
     };
     let (resource, scale) = match scale.await {
-        Ok(found) => found,
+        Ok(resolved) => resolved,
         Err(error) => {
-            report.record_event(EventType::Warning, "FailedGetScale", error.to_string());
-            let words =
+            reporter.record_event(EventType::Warning, "FailedGetScale", error.to_string());
+            let message =
                 format!("the HPA controller was unable to get the target's current scale: {error}");
-            report.set("AbleToScale", false, "FailedGetScale", words);
-            report.write(None).await?;
-            autoscaler_reconciled(0, true, began);
+            reporter.set_condition("AbleToScale", false, "FailedGetScale", message);
+            reporter.write(None).await?;
+            autoscaler_reconciled(0, true, started_at);
             return Ok(Some(SYNC_PERIOD));
         }
     };
-    report.set(
+    reporter.set_condition(
         "AbleToScale",
         true,
         "SucceededGetScale",
         "the HPA controller was able to get the target's current scale".into(),
     );
     let current = scale.spec.replicas;
-    let least = autoscaler.spec.min_replicas.unwrap_or(1);
-    if current == 0 && least != 0 {
-        let words = "scaling is disabled since the replica count of the target is zero".to_owned();
-        report.set("ScalingActive", false, "ScalingDisabled", words);
-        report
-            .write(Some(Outcome { current, desired: Some(current), ..Outcome::default() }))
+    let min_replicas = autoscaler.spec.min_replicas.unwrap_or(1);
+    if current == 0 && min_replicas != 0 {
+        let message =
+            "scaling is disabled since the replica count of the target is zero".to_owned();
+        reporter.set_condition("ScalingActive", false, "ScalingDisabled", message);
+        reporter
+            .write(Some(SyncResult { current, desired: Some(current), ..SyncResult::default() }))
             .await?;
         return Ok(Some(SYNC_PERIOD));
     }
     // Work on a copy, so that a cancelled sync does not lose the history.
-    let mut past =
-        memory.lock().get(&key).map(|remembered| remembered.past.clone()).unwrap_or_default();
-    let DesiredScale { replicas: wanted, why, metrics } =
-        decide(&mut report, &memory, &scale, &mut past).await;
-    let change = wanted.map_or(0, |wanted| wanted - current);
-    let scaled = change != 0 && rescale(&mut report, resource, current + change, &why).await;
+    let mut history =
+        states.lock().get(&key).map(|state| state.history.clone()).unwrap_or_default();
+    let DesiredScale { replicas: desired, rescale_reason, metrics } =
+        compute_desired_scale(&mut reporter, &states, &scale, &mut history).await;
+    let change = desired.map_or(0, |desired| desired - current);
+    let scaled =
+        change != 0 && rescale(&mut reporter, resource, current + change, &rescale_reason).await;
     if scaled {
-        past.changed(change, now);
+        history.record_scale_event(change, now);
     }
-    memory.lock().entry(key).or_default().past = past;
-    autoscaler_reconciled(if scaled { change } else { 0 }, wanted.is_none(), began);
+    states.lock().entry(key).or_default().history = history;
+    autoscaler_reconciled(if scaled { change } else { 0 }, desired.is_none(), started_at);
     let outcome =
-        Outcome { current, desired: wanted.filter(|_| scaled || change == 0), metrics, scaled };
-    report.write(Some(outcome)).await?;
+        SyncResult { current, desired: desired.filter(|_| scaled || change == 0), metrics, scaled };
+    reporter.write(Some(outcome)).await?;
     Ok(Some(SYNC_PERIOD))
 }
 
@@ -158,104 +167,113 @@ struct DesiredScale {
     /// `None` if the metrics are unavailable.
     replicas: Option<i64>,
     /// Human-readable reason, for the rescale event.
-    why: String,
+    rescale_reason: String,
     /// `status.currentMetrics`.
     metrics: Vec<Value>,
 }
 
-async fn decide(
-    report: &mut Report<'_>,
-    memory: &HpaStates,
+async fn compute_desired_scale(
+    reporter: &mut Reporter<'_>,
+    states: &HpaStates,
     scale: &Scale,
-    past: &mut History,
+    history: &mut History,
 ) -> DesiredScale {
     let current = scale.spec.replicas;
-    let spec = &report.autoscaler.spec;
-    let least = spec.min_replicas.unwrap_or(1);
-    let most = spec.max_replicas;
-    let bound = |replicas: i64, why: &str| DesiredScale {
+    let spec = &reporter.autoscaler.spec;
+    let min_replicas = spec.min_replicas.unwrap_or(1);
+    let max_replicas = spec.max_replicas;
+    let clamp_to = |replicas: i64, rescale_reason: &str| DesiredScale {
         replicas: Some(replicas),
-        why: why.to_owned(),
+        rescale_reason: rescale_reason.to_owned(),
         metrics: Vec::new(),
     };
-    if current > most {
-        return bound(most, "Current number of replicas above Spec.MaxReplicas");
+    if current > max_replicas {
+        return clamp_to(max_replicas, "Current number of replicas above Spec.MaxReplicas");
     }
-    if current < least {
-        return bound(least, "Current number of replicas below Spec.MinReplicas");
+    if current < min_replicas {
+        return clamp_to(min_replicas, "Current number of replicas below Spec.MinReplicas");
     }
-    match measure(report, memory, scale).await {
-        Ok(found) => {
-            let words = format!(
+    match propose_for_all_metrics(reporter, states, scale).await {
+        Ok(proposal) => {
+            let message = format!(
                 "the HPA was able to successfully calculate a replica count from {}",
-                found.name
+                proposal.name
             );
-            report.set("ScalingActive", true, "ValidMetricFound", words);
-            let decision = past.decide(
+            reporter.set_condition("ScalingActive", true, "ValidMetricFound", message);
+            let decision = history.decide(
                 current,
-                found.replicas,
-                Bounds {
-                    min_replicas: least,
-                    max_replicas: most,
-                    behavior: spec.behavior.as_ref(),
-                },
-                report.now,
+                proposal.replicas,
+                Constraints { min_replicas, max_replicas, behavior: spec.behavior.as_ref() },
+                reporter.now,
             );
-            report.apply_decision(&decision);
-            let why = match found.replicas > current {
-                true => format!("{} above target", found.name),
+            reporter.apply_decision(&decision);
+            let rescale_reason = match proposal.replicas > current {
+                true => format!("{} above target", proposal.name),
                 false => "All metrics below target".to_owned(),
             };
-            DesiredScale { replicas: Some(decision.replicas), why, metrics: found.status }
+            DesiredScale {
+                replicas: Some(decision.replicas),
+                rescale_reason,
+                metrics: proposal.status,
+            }
         }
-        Err(unknown) => {
-            let (reason, words) = unknown.condition;
-            report.set("ScalingActive", false, reason, words);
-            report.record_event(
+        Err(error) => {
+            let MetricFailure { reason, message } = error.condition;
+            reporter.set_condition("ScalingActive", false, reason, message);
+            reporter.record_event(
                 EventType::Warning,
                 "FailedComputeMetricsReplicas",
-                unknown.summary,
+                error.summary,
             );
-            DesiredScale { metrics: unknown.status, ..DesiredScale::default() }
+            DesiredScale { metrics: error.status, ..DesiredScale::default() }
         }
     }
 }
 
 /// Patches the target's scale. Returns whether that succeeded.
-async fn rescale(report: &mut Report<'_>, resource: ResourceKey, replicas: i64, why: &str) -> bool {
-    let autoscaler = report.autoscaler;
+async fn rescale(
+    reporter: &mut Reporter<'_>,
+    resource: ResourceKey,
+    replicas: i64,
+    rescale_reason: &str,
+) -> bool {
+    let autoscaler = reporter.autoscaler;
     let patch = Patch::Merge(json!({ "spec": { "replicas": replicas } }));
     let namespace = &autoscaler.metadata.namespace;
     let name = &autoscaler.spec.scale_target_ref.name;
-    match report.context.client().patch::<()>(resource, namespace, name, Some("scale"), patch).await
+    match reporter
+        .context
+        .client()
+        .patch::<()>(resource, namespace, name, Some("scale"), patch)
+        .await
     {
         Ok(_) => {
-            report.record_event(
+            reporter.record_event(
                 EventType::Normal,
                 "SuccessfulRescale",
-                format!("New size: {replicas}; reason: {why}"),
+                format!("New size: {replicas}; reason: {rescale_reason}"),
             );
-            let words =
+            let message =
                 format!("the HPA controller was able to update the target scale to {replicas}");
-            report.set("AbleToScale", true, "SucceededRescale", words);
+            reporter.set_condition("AbleToScale", true, "SucceededRescale", message);
             true
         }
         Err(error) => {
-            report.record_event(
+            reporter.record_event(
                 EventType::Warning,
                 "FailedRescale",
-                format!("New size: {replicas}; reason: {why}; error: {error}"),
+                format!("New size: {replicas}; reason: {rescale_reason}; error: {error}"),
             );
-            let words =
+            let message =
                 format!("the HPA controller was unable to update the target scale: {error}");
-            report.set("AbleToScale", false, "FailedUpdateScale", words);
+            reporter.set_condition("AbleToScale", false, "FailedUpdateScale", message);
             false
         }
     }
 }
 
 /// The highest proposal, and the status of every metric.
-struct Measured {
+struct CombinedProposal {
     replicas: i64,
     name: String,
     status: Vec<Value>,
@@ -271,7 +289,7 @@ pub(super) struct Proposal {
 }
 
 /// The inputs of a replica proposal.
-pub(super) struct Observed<'a> {
+pub(super) struct MetricInputs<'a> {
     pub client: &'a Client,
     pub autoscaler: &'a HorizontalPodAutoscaler,
     /// Selects the target's pods.
@@ -288,8 +306,8 @@ pub(super) struct Observed<'a> {
 
 /// A failure to compute a replica count from the metrics.
 struct MetricsError {
-    /// Reason and message of the ScalingActive condition.
-    condition: (&'static str, String),
+    /// For the ScalingActive condition.
+    condition: MetricFailure,
     /// One-line message for the warning event.
     summary: String,
     /// `status.currentMetrics`.
@@ -297,25 +315,26 @@ struct MetricsError {
 }
 
 /// The error prefix for a metric that could not be fetched.
-fn missing(metric: &Metric) -> String {
+fn error_prefix(metric: &Metric) -> String {
     match (&metric.resource, &metric.container_resource) {
-        (Some(own), _) => format!("failed to get {} resource metric value", own.name),
-        (_, Some(own)) => format!("failed to get {} container metric value", own.container),
-        _ => custom::missing(metric),
+        (Some(source), _) => format!("failed to get {} resource metric value", source.name),
+        (_, Some(source)) => format!("failed to get {} container metric value", source.container),
+        _ => custom::error_prefix(metric),
     }
 }
 
 /// Returns the highest proposal of all metrics. If any metric fails, scaling down is blocked.
-async fn measure(
-    report: &Report<'_>,
-    memory: &HpaStates,
+async fn propose_for_all_metrics(
+    reporter: &Reporter<'_>,
+    states: &HpaStates,
     scale: &Scale,
-) -> Result<Measured, MetricsError> {
-    let context = report.context;
-    let autoscaler = report.autoscaler;
+) -> Result<CombinedProposal, MetricsError> {
+    let context = reporter.context;
+    let autoscaler = reporter.autoscaler;
     let current = scale.spec.replicas;
-    let pods = own_pods(report, memory, &autoscaler.metadata.key(), &scale.status.selector)?;
-    let seen = Observed {
+    let pods =
+        select_target_pods(reporter, states, &autoscaler.metadata.key(), &scale.status.selector)?;
+    let inputs = MetricInputs {
         client: context.client(),
         autoscaler,
         selector: &scale.status.selector,
@@ -323,51 +342,52 @@ async fn measure(
         spec_replicas: current,
         status_replicas: scale.status.replicas,
         tolerances: tolerances(autoscaler),
-        now: report.now,
+        now: reporter.now,
     };
     let mut best = None;
-    let mut first = None;
+    let mut first_failure = None;
     let mut failures = 0;
     let mut status = Vec::new();
     for metric in &autoscaler.spec.metrics {
-        let found = match custom::propose(&seen, metric).await {
-            Some(found) => found,
-            None => resource::propose(&seen, metric).await,
+        let result = match custom::propose(&inputs, metric).await {
+            Some(result) => result,
+            None => resource::propose(&inputs, metric).await,
         };
-        match found {
+        match result {
             Ok(proposal) => {
                 status.push(proposal.status);
                 if best.as_ref().is_none_or(|(replicas, _)| proposal.replicas > *replicas) {
                     best = Some((proposal.replicas, proposal.name));
                 }
             }
-            Err((reason, words)) => {
+            Err(failure) => {
                 // Add a placeholder: clients match status entries to `spec.metrics` by index.
                 status.push(json!({ "type": "" }));
                 failures += 1;
-                report.record_event(EventType::Warning, reason, words.clone());
-                first.get_or_insert_with(|| {
-                    (reason, format!("{}: {words}", missing(metric)), words)
+                reporter.record_event(EventType::Warning, failure.reason, failure.message.clone());
+                first_failure.get_or_insert_with(|| {
+                    (format!("{}: {}", error_prefix(metric), failure.message), failure)
                 });
             }
         }
     }
-    match (best, first) {
-        (Some((replicas, name)), None) => Ok(Measured { replicas, name, status }),
+    match (best, first_failure) {
+        (Some((replicas, name)), None) => Ok(CombinedProposal { replicas, name, status }),
         (Some((replicas, name)), Some(_)) if replicas >= current => {
-            Ok(Measured { replicas, name, status })
+            Ok(CombinedProposal { replicas, name, status })
         }
-        (_, first) => {
-            let (reason, error, words) = first.unwrap_or_default();
-            let all = autoscaler.spec.metrics.len();
+        (_, first_failure) => {
+            let (error, MetricFailure { reason, message }) = first_failure.unwrap_or_default();
+            let metric_count = autoscaler.spec.metrics.len();
             let summary = format!(
-                "invalid metrics ({failures} invalid out of {all}), first error is: {error}"
+                "invalid metrics ({failures} invalid out of {metric_count}), first error is: \
+                 {error}"
             );
             Err(MetricsError {
-                condition: (
+                condition: MetricFailure {
                     reason,
-                    format!("the HPA was unable to compute the replica count: {words}"),
-                ),
+                    message: format!("the HPA was unable to compute the replica count: {message}"),
+                },
                 summary,
                 status,
             })
@@ -377,72 +397,78 @@ async fn measure(
 
 /// Returns the target's pods. Fails if another HPA selects any of them, because the two would undo
 /// each other's scaling.
-fn own_pods(
-    report: &Report<'_>,
-    memory: &HpaStates,
+fn select_target_pods(
+    reporter: &Reporter<'_>,
+    states: &HpaStates,
     key: &ObjectKey,
     selector: &str,
 ) -> Result<Vec<Arc<Pod>>, MetricsError> {
-    let refuse =
-        |event: &'static str, reason: &'static str, words: String, reported: Option<&str>| {
-            report.record_event(EventType::Warning, event, words.clone());
-            let condition = (reason, reported.map_or_else(|| words.clone(), str::to_owned));
-            Err(MetricsError { condition, summary: words, status: Vec::new() })
+    let fail = |event_reason: &'static str,
+                reason: &'static str,
+                message: String,
+                condition_message: Option<&str>| {
+        reporter.record_event(EventType::Warning, event_reason, message.clone());
+        let condition = MetricFailure {
+            reason,
+            message: condition_message.map_or_else(|| message.clone(), str::to_owned),
         };
+        Err(MetricsError { condition, summary: message, status: Vec::new() })
+    };
     if selector.is_empty() {
-        let reported = "the HPA target's scale is missing a selector";
-        return refuse(
+        let condition_message = "the HPA target's scale is missing a selector";
+        return fail(
             "SelectorRequired",
             "InvalidSelector",
             "selector is required".to_owned(),
-            Some(reported),
+            Some(condition_message),
         );
     }
     let parsed = match LabelSelector::parse(selector) {
         Ok(parsed) => parsed,
         Err(error) => {
-            let words = format!(
+            let message = format!(
                 "couldn't convert selector into a corresponding internal selector object: {error}"
             );
-            return refuse("InvalidSelector", "InvalidSelector", words, None);
+            return fail("InvalidSelector", "InvalidSelector", message, None);
         }
     };
-    let mut pods = report.context.pods.in_namespace(&key.namespace);
+    let mut pods = reporter.context.pods.in_namespace(&key.namespace);
     pods.retain(|pod| parsed.matches(&pod.metadata.labels));
-    let mut remembered = memory.lock();
-    remembered.entry(key.clone()).or_default().selector = Some(parsed);
-    let selects = |one: &HpaState| {
-        one.selector
+    let mut by_key = states.lock();
+    by_key.entry(key.clone()).or_default().selector = Some(parsed);
+    let selects = |state: &HpaState| {
+        state
+            .selector
             .as_ref()
             .is_some_and(|selector| pods.iter().any(|pod| selector.matches(&pod.metadata.labels)))
     };
-    let near =
-        remembered.iter().filter(|(other, one)| other.namespace == key.namespace && selects(one));
-    let mut names: Vec<String> = near.map(|(other, _)| other.to_string()).collect();
+    let overlapping =
+        by_key.iter().filter(|(other, state)| other.namespace == key.namespace && selects(state));
+    let mut names: Vec<String> = overlapping.map(|(other, _)| other.to_string()).collect();
     if names.len() > 1 {
         names.sort();
-        let words = format!(
+        let message = format!(
             "pods by selector {selector} are controlled by multiple HPAs: [{}]",
             names.join(" ")
         );
-        return refuse("AmbiguousSelector", "AmbiguousSelector", words, None);
+        return fail("AmbiguousSelector", "AmbiguousSelector", message, None);
     }
     Ok(pods)
 }
 
 fn tolerances(autoscaler: &HorizontalPodAutoscaler) -> Tolerances {
     let behavior = autoscaler.spec.behavior.as_ref();
-    let of = |rules: Option<&Rules>| {
+    let tolerance = |rules: Option<&ScalingRules>| {
         rules.and_then(|rules| rules.tolerance.as_ref()?.parse::<Quantity>().ok())
     };
     // A tolerance in milli-units is small enough for an exact conversion.
     #[allow(clippy::cast_precision_loss)]
-    let float = |quantity: Option<Quantity>| {
-        quantity.map_or(TOLERANCE, |quantity| quantity.milli() as f64 / 1000.0)
+    let to_ratio = |quantity: Option<Quantity>| {
+        quantity.map_or(DEFAULT_TOLERANCE, |quantity| quantity.milli() as f64 / 1000.0)
     };
     Tolerances {
-        down: float(of(behavior.and_then(|behavior| behavior.scale_down.as_ref()))),
-        up: float(of(behavior.and_then(|behavior| behavior.scale_up.as_ref()))),
+        down: to_ratio(tolerance(behavior.and_then(|behavior| behavior.scale_down.as_ref()))),
+        up: to_ratio(tolerance(behavior.and_then(|behavior| behavior.scale_up.as_ref()))),
     }
 }
 
@@ -472,18 +498,19 @@ mod tests {
             "spec": {"replicas": 1},
             "status": {"replicas": 1, "selector": "app=web"},
         });
-        let is_reported = |one: &Value| {
-            let mut conditions = one["status"]["conditions"].as_array().into_iter().flatten();
+        let is_reported = |object: &Value| {
+            let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
             conditions.any(|condition| {
                 condition["type"] == "ScalingActive" && condition["reason"] == "AmbiguousSelector"
             })
         };
         for name in ["a", "b"] {
             let documents = [("/apis/apps/v1/namespaces/n/deployments/web/scale", scale.clone())];
-            let all = [autoscaler("a"), autoscaler("b"), pod.clone()];
+            let objects = [autoscaler("a"), autoscaler("b"), pod.clone()];
             let name = format!("n/{name}");
-            let wanted = ("autoscaling/v2/horizontalpodautoscalers", name.as_str());
-            testing::run_until_object_matches(&[start], all, documents, wanted, is_reported).await;
+            let watched = ("autoscaling/v2/horizontalpodautoscalers", name.as_str());
+            testing::run_until_object_matches(&[start], objects, documents, watched, is_reported)
+                .await;
         }
     }
 
@@ -514,21 +541,21 @@ mod tests {
             "spec": {"replicas": 3},
             "status": {"replicas": 2, "selector": "app=web"},
         });
-        let words = "the HPA was unable to compute the replica count: failed to get cpu \
+        let message = "the HPA was unable to compute the replica count: failed to get cpu \
                      utilization: unable to get metrics for resource cpu: no metrics returned from \
                      resource metrics API";
-        let is_reported = |one: &Value| {
-            let status = &one["status"];
+        let is_reported = |object: &Value| {
+            let status = &object["status"];
             let mut conditions = status["conditions"].as_array().into_iter().flatten();
-            let has_words = conditions.any(|condition| condition["message"] == words);
-            has_words && status["desiredReplicas"] == 4 && status["currentReplicas"] == 3
+            let has_message = conditions.any(|condition| condition["message"] == message);
+            has_message && status["desiredReplicas"] == 4 && status["currentReplicas"] == 3
         };
         let documents = [
             ("/apis/apps/v1/namespaces/n/deployments/web/scale", scale),
             ("/apis/metrics.k8s.io/v1beta1/namespaces/n/pods", json!({"items": []})),
         ];
-        let wanted = ("autoscaling/v2/horizontalpodautoscalers", "n/a");
-        testing::run_until_object_matches(&[start], [autoscaler], documents, wanted, is_reported)
+        let watched = ("autoscaling/v2/horizontalpodautoscalers", "n/a");
+        testing::run_until_object_matches(&[start], [autoscaler], documents, watched, is_reported)
             .await;
     }
 
@@ -549,7 +576,7 @@ mod tests {
             "metadata": {"name": "web", "namespace": "n"},
             "spec": {"replicas": 1},
         });
-        let has_grown = |one: &Value| one["spec"]["replicas"] == 3;
+        let has_grown = |object: &Value| object["spec"]["replicas"] == 3;
         testing::run_until_object_matches(
             &[start],
             [autoscaler, deployment],

@@ -25,15 +25,15 @@ const P384: &[u8] =
 pub fn from_pem(pem: &str) -> Result<KeyPair, Error> {
     let key =
         PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| Error::CouldNotParseKeyPair)?;
-    let (kinds, bare): (&[&[u8]], _) = match &key {
-        PrivateKeyDer::Pkcs1(bare) => (&[RSA], bare.secret_pkcs1_der()),
+    let (algorithms, inner_key): (&[&[u8]], _) = match &key {
+        PrivateKeyDer::Pkcs1(inner_key) => (&[RSA], inner_key.secret_pkcs1_der()),
         // Try both curves; the library rejects the key if the curve does not match.
-        PrivateKeyDer::Sec1(bare) => (&[P256, P384], bare.secret_sec1_der()),
+        PrivateKeyDer::Sec1(inner_key) => (&[P256, P384], inner_key.secret_sec1_der()),
         _ => return KeyPair::try_from(&key),
     };
-    let known = kinds.iter().find_map(|kind| {
-        let named = sequence(&[VERSION, kind, &bare.to_der_vec().ok()?])?;
-        KeyPair::try_from(&PrivatePkcs8KeyDer::from(named)).ok()
+    let key_pair = algorithms.iter().find_map(|algorithm| {
+        let pkcs8 = sequence(&[VERSION, algorithm, &inner_key.to_der_vec().ok()?])?;
+        KeyPair::try_from(&PrivatePkcs8KeyDer::from(pkcs8)).ok()
     });
-    known.ok_or(Error::CouldNotParseKeyPair)
+    key_pair.ok_or(Error::CouldNotParseKeyPair)
 }

@@ -2,10 +2,11 @@
 //! sign approved requests with the cluster CA or the node CA, and delete old requests.
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/>
 
-mod clean;
+mod cleaner;
+mod csr;
 mod key;
 mod request;
-mod revoked;
+mod revocations;
 mod sign;
 mod subject;
 
@@ -24,14 +25,15 @@ use kontiki_client::{
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use self::csr::{Csr, CsrConditionType};
 use crate::run::ignore_not_found;
 pub use sign::{Signer, SignerError, Signers};
 
 /// Interval at which each CSR is checked for expiry.
-const CLEAN_PERIOD: Duration = Duration::from_secs(600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum delay before authorization of a kubelet's CSR is retried. The delay grows with the CSR's
 /// age.
-const REFUSED_PERIOD_MIN: Duration = Duration::from_secs(1);
+const MIN_AUTHORIZATION_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Starts the CSR controllers.
 pub fn start(
@@ -45,8 +47,8 @@ pub fn start(
 /// signed.
 async fn run(client: Client, signers: Signers, cancel: CancellationToken) {
     let queue = Arc::new(WorkQueue::new("certificate"));
-    let changed = Arc::clone(&queue);
-    let on_change = move |change: &Change<Value>| changed.add(change.key.clone());
+    let change_queue = Arc::clone(&queue);
+    let on_change = move |change: &Change<Value>| change_queue.add(change.key.clone());
     let requests = Reflector::start(
         client.clone(),
         CERTIFICATE_SIGNING_REQUESTS,
@@ -74,24 +76,26 @@ async fn reconcile(
     signers: &Signers,
     object: &Value,
 ) -> Result<Option<Duration>, Error> {
-    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    let csr = Csr::decode(object);
+    let name = meta::name(object);
     let now = Timestamp::now();
-    if clean::is_old(object, now) {
+    if cleaner::is_expired(&csr, now) {
         let options = DeleteOptions::with_uid(meta::uid(object));
         return ignore_not_found(
             client.delete(CERTIFICATE_SIGNING_REQUESTS, "", name, &options).await,
         )
         .map(|()| None);
     }
-    if !request::is_decided(object) {
-        return approve(client, name, object, now).await.map(Some);
+    if !csr.is_approved_or_denied() {
+        return approve(client, &csr, object, now).await.map(Some);
     }
-    if request::wants_certificate(object)
-        && let Some(signer) = signers.of(object)
+    if csr.needs_signing()
+        && let Some(signer) = signers.for_csr(&csr)
     {
         let mut object = object.clone();
-        let earliest = revoked::Revoked::read(client, &object).await?.earliest_not_before(&object);
-        match earliest.and_then(|earliest| signer.sign_from(&object, now, earliest)) {
+        let earliest =
+            revocations::CsrRevocations::read(client, &csr).await?.earliest_not_before(&csr);
+        match earliest.and_then(|earliest| signer.issue(&csr, now, earliest)) {
             Ok(certificate) => object["status"]["certificate"] = json!(certificate),
             // The CSR is valid, and a Failed condition would be permanent, so retry instead.
             Err(error @ SignerError::Expired(_)) => {
@@ -99,7 +103,7 @@ async fn reconcile(
             }
             Err(error) => add_condition(
                 &mut object,
-                "Failed",
+                &CsrConditionType::Failed,
                 "SignerValidationFailure",
                 &error.to_string(),
                 now,
@@ -107,18 +111,18 @@ async fn reconcile(
         }
         client.update_status::<()>(CERTIFICATE_SIGNING_REQUESTS, "", name, &object).await?;
     }
-    Ok(Some(CLEAN_PERIOD))
+    Ok(Some(CLEANUP_INTERVAL))
 }
 
 /// Approves a kubelet's client CSR if a SubjectAccessReview allows it. Returns the requeue delay.
 async fn approve(
     client: &Client,
-    name: &str,
+    csr: &Csr,
     object: &Value,
     now: Timestamp,
 ) -> Result<Duration, Error> {
-    let Some(permissions) = request::kubelet_permissions(object) else { return Ok(CLEAN_PERIOD) };
-    for (subresource, message) in permissions {
+    let Some(permissions) = request::kubelet_permissions(csr) else { return Ok(CLEANUP_INTERVAL) };
+    for request::Permission { subresource, message } in permissions {
         let spec = &object["spec"];
         let review = json!({
             "apiVersion": "authorization.k8s.io/v1",
@@ -137,23 +141,31 @@ async fn approve(
                 },
             },
         });
-        let answer: Value = client.create(SUBJECT_ACCESS_REVIEWS, "", &review).await?;
-        if answer["status"]["allowed"] == true {
+        let response: Value = client.create(SUBJECT_ACCESS_REVIEWS, "", &review).await?;
+        if response["status"]["allowed"] == true {
             let mut object = object.clone();
-            add_condition(&mut object, "Approved", "AutoApproved", message, now);
+            add_condition(&mut object, &CsrConditionType::Approved, "AutoApproved", message, now);
             let key = CERTIFICATE_SIGNING_REQUESTS;
-            client.update_subresource::<()>(key, "", name, "approval", &object).await?;
-            return Ok(CLEAN_PERIOD);
+            client
+                .update_subresource::<()>(key, "", meta::name(&object), "approval", &object)
+                .await?;
+            return Ok(CLEANUP_INTERVAL);
         }
     }
     // The ClusterRoleBinding that lets nodes join may be created just after the first CSR.
-    let created = meta::text(object, "creationTimestamp").parse().unwrap_or(now);
+    let created = csr.metadata.creation_timestamp.unwrap_or(now);
     Ok(Duration::try_from(now.duration_since(created))
         .unwrap_or_default()
-        .clamp(REFUSED_PERIOD_MIN, CLEAN_PERIOD))
+        .clamp(MIN_AUTHORIZATION_RETRY_DELAY, CLEANUP_INTERVAL))
 }
 
-fn add_condition(object: &mut Value, kind: &str, reason: &str, message: &str, now: Timestamp) {
+fn add_condition(
+    object: &mut Value,
+    kind: &CsrConditionType,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
     let time = meta::time(now);
     let condition = json!({
         "type": kind, "status": "True", "reason": reason, "message": message,
@@ -180,20 +192,20 @@ mod tests {
         parameters.distinguished_name.push(DnType::CommonName, "system:node:a");
         let pem =
             parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
-        let asking = json!({
+        let csr = json!({
             "apiVersion": "certificates.k8s.io/v1",
             "kind": "CertificateSigningRequest",
             "metadata": {"name": "a"},
             "spec": {
                 "request": BASE64_STANDARD.encode(pem),
-                "signerName": request::KUBELET_CLIENT,
+                "signerName": request::KUBELET_CLIENT_SIGNER,
                 "username": "stranger",
                 "usages": ["digital signature", "client auth"],
             },
         });
         let reviews = "/apis/authorization.k8s.io/v1/subjectaccessreviews";
         assert!(
-            testing::count_requests(&[start], [asking], [], Duration::from_secs(10), reviews).await
+            testing::count_requests(&[start], [csr], [], Duration::from_secs(10), reviews).await
                 > 1
         );
     }

@@ -1,11 +1,10 @@
-//! Parses a CSR, reads its approval state, and validates it against the rules of its signer.
+//! Parses the PKCS#10 request in a CSR, and validates it against the rules of its signer.
 
 use std::net::IpAddr;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use rcgen::SanType;
 use rustls_pki_types::{CertificateSigningRequestDer, pem::PemObject};
-use serde_json::Value;
 use x509_parser::{
     certification_request::X509CertificationRequest,
     extensions::{GeneralName, ParsedExtension},
@@ -13,12 +12,31 @@ use x509_parser::{
     x509::AttributeTypeAndValue,
 };
 
-pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
-pub const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
-pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
-pub const LEGACY: &str = "kubernetes.io/legacy-unknown";
+use super::csr::Csr;
+
+pub const CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client";
+pub const KUBELET_CLIENT_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+pub const KUBELET_SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
+pub const LEGACY_SIGNER: &str = "kubernetes.io/legacy-unknown";
 /// Key usages, as opposed to extended key usages.
 const KEY_USAGES: [&str; 2] = ["digital signature", "key encipherment"];
+
+/// Why a request is rejected, whatever its signer.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error("asn1: structure error")]
+    Malformed,
+    #[error("unable to verify certificate request signature")]
+    InvalidSignature,
+    #[error("the subject must not have more than one common name")]
+    MultipleCommonNames,
+    #[error("the subject has an attribute that is not a string, use UTF8String")]
+    NonStringAttribute,
+    #[error("a subject alternative name is not ASCII")]
+    NonAsciiSan,
+    #[error("a subject alternative name is not a valid IP address")]
+    InvalidIpSan,
+}
 
 /// The contents of a CSR whose signature has been verified.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,7 +48,7 @@ pub struct ParsedRequest {
     pub common_name: String,
     pub organizations: Vec<String>,
     /// SANs of the types that Kubernetes supports. Other SANs and extensions are not signed.
-    pub names: Vec<SanType>,
+    pub sans: Vec<SanType>,
 }
 
 impl ParsedRequest {
@@ -44,32 +62,31 @@ impl ParsedRequest {
         };
         ["DNS", "Email", "IP", "URI"]
             .into_iter()
-            .filter(|wanted| self.names.iter().any(|name| kind(name) == *wanted))
+            .filter(|san_type| self.sans.iter().any(|name| kind(name) == *san_type))
             .collect()
     }
 }
 
 /// The request's DER, used for both validation and signing. Returns `None` unless there is exactly
 /// one PEM block, because parsers could disagree on which block to use.
-pub fn der(object: &Value) -> Option<CertificateSigningRequestDer<'static>> {
-    let pem = BASE64_STANDARD.decode(object["spec"]["request"].as_str()?).ok()?;
+pub fn der(csr: &Csr) -> Option<CertificateSigningRequestDer<'static>> {
+    let pem = BASE64_STANDARD.decode(&csr.spec.request).ok()?;
     let blocks = std::str::from_utf8(&pem).ok()?.matches("-----BEGIN ").count();
     CertificateSigningRequestDer::from_pem_slice(&pem).ok().filter(|_| blocks == 1)
 }
 
-/// Parses a CSR and verifies its signature. The error is the reason for rejecting it.
-pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'static str> {
-    let (_, parsed) =
-        X509CertificationRequest::from_der(der).map_err(|_| "asn1: structure error")?;
-    parsed.verify_signature().map_err(|_| "unable to verify certificate request signature")?;
+/// Parses a CSR and verifies its signature.
+pub fn parse(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, ParseError> {
+    let (_, parsed) = X509CertificationRequest::from_der(der).map_err(|_| ParseError::Malformed)?;
+    parsed.verify_signature().map_err(|_| ParseError::InvalidSignature)?;
     let subject = &parsed.certification_request_info.subject;
     // With several common names, an authenticator could use one that was not validated here, and so
     // authenticate a different user.
     if subject.iter_common_name().count() > 1 {
-        return Err("the subject must not have more than one common name");
+        return Err(ParseError::MultipleCommonNames);
     }
     if subject.iter_attributes().any(|attribute| attribute.as_str().is_err()) {
-        return Err("the subject has an attribute that is not a string, use UTF8String");
+        return Err(ParseError::NonStringAttribute);
     }
     let text = |attribute: &AttributeTypeAndValue<'_>| attribute.as_str().map(str::to_owned).ok();
     let mut csr = ParsedRequest {
@@ -77,19 +94,19 @@ pub fn read(der: &CertificateSigningRequestDer<'_>) -> Result<ParsedRequest, &'s
         key: parsed.certification_request_info.subject_pki.raw.to_vec(),
         common_name: subject.iter_common_name().find_map(text).unwrap_or_default(),
         organizations: subject.iter_organization().filter_map(text).collect(),
-        names: Vec::new(),
+        sans: Vec::new(),
     };
     for extension in parsed.requested_extensions().into_iter().flatten() {
-        let ParsedExtension::SubjectAlternativeName(alternative) = extension else { continue };
-        for name in &alternative.general_names {
-            csr.names.extend(known_name(name)?);
+        let ParsedExtension::SubjectAlternativeName(san_extension) = extension else { continue };
+        for name in &san_extension.general_names {
+            csr.sans.extend(convert_san(name)?);
         }
     }
     Ok(csr)
 }
 
-fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
-    let ascii = |text: &str| text.try_into().map_err(|_| "a subject alternative name is not ASCII");
+fn convert_san(name: &GeneralName<'_>) -> Result<Option<SanType>, ParseError> {
+    let ascii = |text: &str| text.try_into().map_err(|_| ParseError::NonAsciiSan);
     Ok(Some(match *name {
         GeneralName::DNSName(text) => SanType::DnsName(ascii(text)?),
         GeneralName::RFC822Name(text) => SanType::Rfc822Name(ascii(text)?),
@@ -98,52 +115,24 @@ fn known_name(name: &GeneralName<'_>) -> Result<Option<SanType>, &'static str> {
             let address = <[u8; 4]>::try_from(bytes)
                 .map(IpAddr::from)
                 .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-            SanType::IpAddress(
-                address.map_err(|_| "a subject alternative name is not a valid IP address")?,
-            )
+            SanType::IpAddress(address.map_err(|_| ParseError::InvalidIpSan)?)
         }
         _ => return Ok(None),
     }))
 }
 
-fn has_condition(object: &Value, kinds: &[&str]) -> bool {
-    let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    conditions.any(|condition| kinds.iter().any(|kind| condition["type"] == *kind))
-}
-
-/// Whether the CSR is approved or denied.
-pub fn is_decided(object: &Value) -> bool {
-    has_condition(object, &["Approved", "Denied"])
-}
-
-/// Whether the CSR is approved and awaits a certificate from a built-in signer.
-pub fn wants_certificate(object: &Value) -> bool {
-    let signed =
-        object["status"]["certificate"].as_str().is_some_and(|certificate| !certificate.is_empty());
-    let ours = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING, LEGACY];
-    let signer = object["spec"]["signerName"].as_str().unwrap_or_default();
-    has_condition(object, &["Approved"])
-        && !has_condition(object, &["Denied", "Failed"])
-        && !signed
-        && ours.contains(&signer)
-}
-
-pub fn usages(object: &Value) -> Vec<&str> {
-    object["spec"]["usages"].as_array().into_iter().flatten().filter_map(Value::as_str).collect()
-}
-
 /// Validates a CSR against its signer's rules. Returns the violation, if any.
-pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
-    let usages = usages(object);
-    let kinds = parsed.san_types();
+pub fn signer_violation(csr: &Csr, parsed: &ParsedRequest) -> Option<String> {
+    let usages = csr.usages();
+    let san_types = parsed.san_types();
     let is_host = |kind: &str| matches!(kind, "DNS" | "IP");
     let not_allowed = |kind: &&str| format!("{kind} subjectAltNames are not allowed");
-    let no_node = || {
+    let common_name_violation = || {
         let is_node = parsed.common_name.starts_with("system:node:");
         (!is_node).then(|| "subject common name does not begin with system:node:".to_owned())
     };
-    match object["spec"]["signerName"].as_str().unwrap_or_default() {
-        CLIENT => match usages
+    match csr.spec.signer_name.as_str() {
+        CLIENT_SIGNER => match usages
             .iter()
             .find(|usage| **usage != "client auth" && !KEY_USAGES.contains(usage))
         {
@@ -151,54 +140,64 @@ pub fn refuse(object: &Value, parsed: &ParsedRequest) -> Option<String> {
             None => (!usages.contains(&"client auth"))
                 .then(|| "missing required usage for client certificate: client auth".to_owned()),
         },
-        KUBELET_CLIENT | KUBELET_SERVING if parsed.organizations != ["system:nodes"] => {
+        KUBELET_CLIENT_SIGNER | KUBELET_SERVING_SIGNER
+            if parsed.organizations != ["system:nodes"] =>
+        {
             Some("subject organization is not system:nodes".to_owned())
         }
-        KUBELET_CLIENT => kinds
+        KUBELET_CLIENT_SIGNER => san_types
             .first()
             .map(not_allowed)
-            .or_else(no_node)
-            .or_else(|| mismatch(&usages, "client auth")),
-        KUBELET_SERVING if !kinds.iter().any(|kind| is_host(kind)) => {
+            .or_else(common_name_violation)
+            .or_else(|| usage_violation(&usages, "client auth")),
+        KUBELET_SERVING_SIGNER if !san_types.iter().any(|kind| is_host(kind)) => {
             Some("DNS or IP subjectAltName is required".to_owned())
         }
-        KUBELET_SERVING => kinds
+        KUBELET_SERVING_SIGNER => san_types
             .iter()
             .find(|kind| !is_host(kind))
             .map(not_allowed)
-            .or_else(|| mismatch(&usages, "server auth"))
-            .or_else(no_node),
+            .or_else(|| usage_violation(&usages, "server auth"))
+            .or_else(common_name_violation),
         _ => None,
     }
 }
 
 /// Returns an error unless `usages` are exactly digital signature and `purpose`, plus optionally
 /// key encipherment, which only RSA keys support.
-fn mismatch(usages: &[&str], purpose: &str) -> Option<String> {
+fn usage_violation(usages: &[&str], purpose: &str) -> Option<String> {
     let mut allowed = [KEY_USAGES[0], KEY_USAGES[1], purpose];
     allowed.sort_unstable();
-    let fits = usages.iter().all(|usage| allowed.contains(usage))
+    let is_valid = usages.iter().all(|usage| allowed.contains(usage))
         && usages.contains(&KEY_USAGES[0])
         && usages.contains(&purpose);
-    (!fits).then(|| format!("usages did not match [{}]", allowed.join(" ")))
+    (!is_valid).then(|| format!("usages did not match [{}]", allowed.join(" ")))
 }
 
-/// Returns the (subresource, approval message) pairs for auto-approving a kubelet's client CSR. The
-/// requester needs permission to create any one of the subresources. `None` if the CSR needs manual
-/// approval.
-pub fn kubelet_permissions(object: &Value) -> Option<Vec<(&'static str, &'static str)>> {
-    if object["spec"]["signerName"] != KUBELET_CLIENT {
+/// A permission that allows the automatic approval of a CSR.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Permission {
+    /// The subresource of CSRs that the requester must be allowed to create.
+    pub subresource: &'static str,
+    /// The message of the Approved condition.
+    pub message: &'static str,
+}
+
+/// The permissions of which any one suffices to approve a kubelet's client CSR. `None` if the CSR
+/// needs manual approval.
+pub fn kubelet_permissions(csr: &Csr) -> Option<Vec<Permission>> {
+    if csr.spec.signer_name != KUBELET_CLIENT_SIGNER {
         return None;
     }
-    let parsed = read(&der(object)?).ok().filter(|parsed| refuse(object, parsed).is_none())?;
+    let parsed = parse(&der(csr)?).ok().filter(|parsed| signer_violation(csr, parsed).is_none())?;
     let mut permissions = Vec::new();
-    if object["spec"]["username"] == parsed.common_name.as_str() {
+    if csr.spec.username == parsed.common_name {
         let message = "Auto approving self kubelet client certificate after SubjectAccessReview.";
-        permissions.push(("selfnodeclient", message));
+        permissions.push(Permission { subresource: "selfnodeclient", message });
     }
-    permissions.push((
-        "nodeclient",
-        "Auto approving kubelet client certificate after SubjectAccessReview.",
-    ));
+    permissions.push(Permission {
+        subresource: "nodeclient",
+        message: "Auto approving kubelet client certificate after SubjectAccessReview.",
+    });
     Some(permissions)
 }

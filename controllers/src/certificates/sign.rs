@@ -9,18 +9,18 @@ use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
     SignatureAlgorithm, SigningKey,
 };
-use serde_json::Value;
 
-use super::{key, request, subject};
+use super::{csr::Csr, key, request, subject};
 
 /// Maximum and default certificate lifetime, in seconds.
-const SECONDS_MAX: i64 = 365 * 24 * 3600;
+const MAX_LIFETIME_SECONDS: i64 = 365 * 24 * 3600;
 /// Minimum certificate lifetime, in seconds.
-const SECONDS_MIN: i64 = 600;
+const MIN_LIFETIME_SECONDS: i64 = 600;
 /// Seconds by which `notBefore` is backdated, to tolerate clock skew.
-const BACKDATE: i64 = 300;
-/// For lifetimes of at least this many seconds, `BACKDATE` is also subtracted from `notAfter`.
-const SECONDS_LONG: i64 = 8 * 3600;
+const BACKDATE_SECONDS: i64 = 300;
+/// For lifetimes of at least this many seconds, `BACKDATE_SECONDS` is also subtracted from
+/// `notAfter`.
+const LONG_LIFETIME_SECONDS: i64 = 8 * 3600;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SignerError {
@@ -32,19 +32,19 @@ pub enum SignerError {
     KeyMismatch,
     /// `spec.request` is not a single PEM-encoded CSR.
     #[error("unable to parse csr")]
-    NoRequest,
+    UnparsableRequest,
     /// The CSR is invalid or violates the signer's rules.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The CA certificate has expired.
     #[error("the signer has expired: NotAfter={0}; renew the cluster CA")]
     Expired(Timestamp),
     /// A validity time cannot be read or represented.
     #[error("the time is out of range")]
-    Time,
+    TimeOutOfRange,
     /// The requested subject cannot be encoded in a certificate.
     #[error("cannot encode the subject")]
-    Subject,
+    UnencodableSubject,
 }
 
 /// The CAs of the built-in signers. A request without one stays unsigned.
@@ -59,11 +59,11 @@ pub struct Signers {
 
 impl Signers {
     /// The current CA for a CSR.
-    pub(super) fn of(&self, object: &Value) -> Option<Arc<Signer>> {
+    pub(super) fn for_csr(&self, csr: &Csr) -> Option<Arc<Signer>> {
         let specific = self
             .kubelet_serving
             .as_ref()
-            .filter(|_| object["spec"]["signerName"] == request::KUBELET_SERVING);
+            .filter(|_| csr.spec.signer_name == request::KUBELET_SERVING_SIGNER);
         specific.or(self.cluster.as_ref()).map(|signer| signer.now())
     }
 }
@@ -72,7 +72,7 @@ impl Signers {
 pub struct Signer {
     issuer: Issuer<'static, KeyPair>,
     /// The CA's expiry. No issued certificate is valid beyond it.
-    end: Timestamp,
+    not_after: Timestamp,
 }
 
 /// Stands in for the CSR's public key, so that the certificate's key identifier is derived from
@@ -93,48 +93,54 @@ impl Signer {
     /// Loads the first CA of a bundle, and its private key.
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, SignerError> {
         let issuer = Issuer::from_ca_cert_pem(certificate, key::from_pem(key)?)?;
-        if public_key_of(certificate.as_bytes()).as_deref() != Some(issuer.key().der_bytes()) {
+        if parse_public_key(certificate.as_bytes()).as_deref() != Some(issuer.key().der_bytes()) {
             return Err(SignerError::KeyMismatch);
         }
-        Ok(Self { issuer, end: end_of(certificate.as_bytes()).ok_or(SignerError::Time)? })
+        Ok(Self {
+            issuer,
+            not_after: parse_not_after(certificate.as_bytes())
+                .ok_or(SignerError::TimeOutOfRange)?,
+        })
     }
 
     /// Issues the certificate for an approved CSR. Returns base64-encoded PEM, for
-    /// `status.certificate`.
-    pub fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
-        self.sign_from(object, now, None)
-    }
-
-    /// Like [`Self::sign`], but does not backdate the certificate beyond `earliest`.
-    pub fn sign_from(
+    /// `status.certificate`. The certificate is not backdated beyond `earliest`.
+    pub(super) fn issue(
         &self,
-        object: &Value,
+        csr: &Csr,
         now: Timestamp,
         earliest: Option<Timestamp>,
     ) -> Result<String, SignerError> {
-        let der = request::der(object).ok_or(SignerError::NoRequest)?;
-        let parsed = request::read(&der).map_err(|why| SignerError::Refused(why.to_owned()))?;
-        if let Some(why) = request::refuse(object, &parsed) {
-            return Err(SignerError::Refused(why));
+        let der = request::der(csr).ok_or(SignerError::UnparsableRequest)?;
+        let parsed =
+            request::parse(&der).map_err(|error| SignerError::Rejected(error.to_string()))?;
+        if let Some(violation) = request::signer_violation(csr, &parsed) {
+            return Err(SignerError::Rejected(violation));
         }
-        if now >= self.end {
-            return Err(SignerError::Expired(self.end));
+        if now >= self.not_after {
+            return Err(SignerError::Expired(self.not_after));
         }
-        let seconds = object["spec"]["expirationSeconds"]
-            .as_i64()
-            .unwrap_or(SECONDS_MAX)
-            .clamp(SECONDS_MIN, SECONDS_MAX);
-        let start =
-            (now.as_second() - BACKDATE).max(earliest.map_or(i64::MIN, Timestamp::as_second));
-        let end =
-            now.as_second() + if seconds < SECONDS_LONG { seconds } else { seconds - BACKDATE };
+        let lifetime_seconds = csr
+            .spec
+            .expiration_seconds
+            .unwrap_or(MAX_LIFETIME_SECONDS)
+            .clamp(MIN_LIFETIME_SECONDS, MAX_LIFETIME_SECONDS);
+        let not_before = (now.as_second() - BACKDATE_SECONDS)
+            .max(earliest.map_or(i64::MIN, Timestamp::as_second));
+        let not_after = now.as_second()
+            + if lifetime_seconds < LONG_LIFETIME_SECONDS {
+                lifetime_seconds
+            } else {
+                lifetime_seconds - BACKDATE_SECONDS
+            };
         let time = |second: i64| {
-            time::OffsetDateTime::from_unix_timestamp(second).map_err(|_| SignerError::Time)
+            time::OffsetDateTime::from_unix_timestamp(second)
+                .map_err(|_| SignerError::TimeOutOfRange)
         };
-        let usages = request::usages(object);
+        let usages = csr.usages();
         let mut parameters = CertificateParams::default();
-        (parameters.not_before, parameters.not_after) =
-            (time(start)?, time(end.min(self.end.as_second()))?);
+        parameters.not_before = time(not_before)?;
+        parameters.not_after = time(not_after.min(self.not_after.as_second()))?;
         // By default rcgen derives the serial number from the key, which a renewal may reuse (RFC
         // 5280, 4.1.2.2).
         parameters.serial_number = Some(uuid::Uuid::new_v4().as_bytes().to_vec().into());
@@ -142,20 +148,20 @@ impl Signer {
         parameters.use_authority_key_identifier_extension = true;
         parameters.key_usages = usages.iter().filter_map(|usage| key_usage(usage)).collect();
         parameters.extended_key_usages =
-            usages.iter().filter_map(|usage| extended_usage(usage)).collect();
-        parameters.subject_alt_names = parsed.names;
-        let made = parameters.signed_by(&PlaceholderKey(&parsed.key), &self.issuer)?;
-        let sign = |signed: &[u8]| self.issuer.key().sign(signed).ok();
-        let made = subject::replace(made.der(), &parsed.subject, &parsed.key, sign)
-            .ok_or(SignerError::Subject)?;
-        Ok(BASE64_STANDARD.encode(pem(&made)))
+            usages.iter().filter_map(|usage| extended_key_usage(usage)).collect();
+        parameters.subject_alt_names = parsed.sans;
+        let certificate = parameters.signed_by(&PlaceholderKey(&parsed.key), &self.issuer)?;
+        let sign = |tbs_certificate: &[u8]| self.issuer.key().sign(tbs_certificate).ok();
+        let certificate = subject::replace(certificate.der(), &parsed.subject, &parsed.key, sign)
+            .ok_or(SignerError::UnencodableSubject)?;
+        Ok(BASE64_STANDARD.encode(encode_pem(&certificate)))
     }
 }
 
 /// Encodes a DER certificate as PEM.
-fn pem(certificate: &[u8]) -> String {
-    let letters = BASE64_STANDARD.encode(certificate);
-    let lines = letters.as_bytes().chunks(64).map(String::from_utf8_lossy);
+fn encode_pem(certificate: &[u8]) -> String {
+    let encoded = BASE64_STANDARD.encode(certificate);
+    let lines = encoded.as_bytes().chunks(64).map(String::from_utf8_lossy);
     format!(
         "-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n",
         lines.collect::<Vec<_>>().join("\n")
@@ -175,7 +181,7 @@ fn key_usage(usage: &str) -> Option<KeyUsagePurpose> {
     })
 }
 
-fn extended_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
+fn extended_key_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
     Some(match usage {
         "any" => ExtendedKeyUsagePurpose::Any,
         "server auth" => ExtendedKeyUsagePurpose::ServerAuth,
@@ -190,16 +196,16 @@ fn extended_usage(usage: &str) -> Option<ExtendedKeyUsagePurpose> {
 
 /// The expiry of a certificate in the encoding of `status.certificate`.
 pub fn expiry(encoded: &str) -> Option<Timestamp> {
-    end_of(&BASE64_STANDARD.decode(encoded).ok()?)
+    parse_not_after(&BASE64_STANDARD.decode(encoded).ok()?)
 }
 
-fn public_key_of(pem: &[u8]) -> Option<Vec<u8>> {
+fn parse_public_key(pem: &[u8]) -> Option<Vec<u8>> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
     let certificate = pem.parse_x509().ok()?;
     Some(certificate.public_key().subject_public_key.data.to_vec())
 }
 
-fn end_of(pem: &[u8]) -> Option<Timestamp> {
+fn parse_not_after(pem: &[u8]) -> Option<Timestamp> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(pem).ok()?;
     let certificate = pem.parse_x509().ok()?;
     Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
@@ -209,9 +215,15 @@ fn end_of(pem: &[u8]) -> Option<Timestamp> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use rcgen::{BasicConstraints, DistinguishedName, DnType, DnValue, IsCa, string::BmpString};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+
+    impl Signer {
+        fn sign(&self, object: &Value, now: Timestamp) -> Result<String, SignerError> {
+            self.issue(&Csr::decode(object), now, None)
+        }
+    }
 
     fn signer() -> Signer {
         let key = KeyPair::generate().unwrap();
@@ -221,7 +233,7 @@ mod tests {
         Signer::from_pem(&certificate, &key.serialize_pem()).unwrap()
     }
 
-    fn asking(subject: &[(DnType, DnValue)]) -> String {
+    fn request_pem(subject: &[(DnType, DnValue)]) -> String {
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.distinguished_name = DistinguishedName::new();
         subject.iter().for_each(|(kind, value)| {
@@ -231,7 +243,7 @@ mod tests {
     }
 
     fn object(signer: &str, name: &str, organization: &str, usages: &[&str]) -> Value {
-        let request = BASE64_STANDARD.encode(asking(&[
+        let request = BASE64_STANDARD.encode(request_pem(&[
             (DnType::OrganizationName, organization.into()),
             (DnType::CommonName, name.into()),
         ]));
@@ -250,7 +262,7 @@ mod tests {
     fn client_certificate_has_requested_subject_usage_and_lifetime() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let usages = ["digital signature", "key encipherment", "client auth"];
-        let csr = object(request::CLIENT, "jane", "developers", &usages);
+        let csr = object(request::CLIENT_SIGNER, "jane", "developers", &usages);
         let certificate = signer().sign(&csr, now).unwrap();
         assert_eq!(expiry(&certificate), Some("2026-01-01T01:00:00Z".parse().unwrap()));
         let pem = BASE64_STANDARD.decode(certificate).unwrap();
@@ -263,15 +275,13 @@ mod tests {
     #[test]
     fn signs_with_kubeadm_and_openssl_ca_keys() {
         for pem in [include_str!("rsa.pem"), include_str!("p384.pem")] {
-            let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
+            let csr = object(request::CLIENT_SIGNER, "jane", "developers", &["client auth"]);
             let signed = Signer::from_pem(pem, pem).unwrap().sign(&csr, Timestamp::now()).unwrap();
             let signed = BASE64_STANDARD.decode(signed).unwrap();
-            let (_, made) = x509_parser::pem::parse_x509_pem(&signed).unwrap();
-            let (_, authority) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
-            let authority = authority.parse_x509().unwrap();
-            assert!(
-                made.parse_x509().unwrap().verify_signature(Some(authority.public_key())).is_ok()
-            );
+            let (_, issued) = x509_parser::pem::parse_x509_pem(&signed).unwrap();
+            let (_, ca) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).unwrap();
+            let ca = ca.parse_x509().unwrap();
+            assert!(issued.parse_x509().unwrap().verify_signature(Some(ca.public_key())).is_ok());
         }
     }
 
@@ -280,64 +290,65 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let authority = parameters.self_signed(&key).unwrap();
-        let signer = Signer::from_pem(&authority.pem(), &key.serialize_pem()).unwrap();
-        let group = |number: u64| DnType::CustomDnType(vec![2, 5, 4, number]);
+        let ca = parameters.self_signed(&key).unwrap();
+        let signer = Signer::from_pem(&ca.pem(), &key.serialize_pem()).unwrap();
+        let group = |index: u64| DnType::CustomDnType(vec![2, 5, 4, index]);
         let subject = [
             (DnType::OrganizationName, "a".into()),
             (group(10), "b".into()),
             (DnType::CommonName, "jane".into()),
         ];
-        let mut csr = object(request::CLIENT, "jane", "a", &["client auth"]);
-        csr["spec"]["request"] = json!(BASE64_STANDARD.encode(asking(&subject)));
+        let mut csr = object(request::CLIENT_SIGNER, "jane", "a", &["client auth"]);
+        csr["spec"]["request"] = json!(BASE64_STANDARD.encode(request_pem(&subject)));
         let pem = BASE64_STANDARD.decode(signer.sign(&csr, Timestamp::now()).unwrap()).unwrap();
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
-        let made = pem.parse_x509().unwrap();
+        let issued = pem.parse_x509().unwrap();
         let groups: Vec<_> =
-            made.subject().iter_organization().map(|group| group.as_str().unwrap()).collect();
+            issued.subject().iter_organization().map(|group| group.as_str().unwrap()).collect();
         assert_eq!(groups, ["a", "b"]);
-        let (_, authority) = x509_parser::parse_x509_certificate(authority.der()).unwrap();
-        assert!(made.verify_signature(Some(authority.public_key())).is_ok());
+        let (_, ca) = x509_parser::parse_x509_certificate(ca.der()).unwrap();
+        assert!(issued.verify_signature(Some(ca.public_key())).is_ok());
     }
 
     #[test]
     fn each_signer_enforces_its_subject_san_and_usage_rules() {
-        let refused =
+        let rejection =
             |object: &Value| signer().sign(object, Timestamp::UNIX_EPOCH).unwrap_err().to_string();
-        let server = object(request::CLIENT, "jane", "developers", &["server auth"]);
-        assert_eq!(refused(&server), "invalid usage for client certificate: server auth");
+        let server = object(request::CLIENT_SIGNER, "jane", "developers", &["server auth"]);
+        assert_eq!(rejection(&server), "invalid usage for client certificate: server auth");
         let usages = ["digital signature", "client auth"];
-        let stranger = object(request::KUBELET_CLIENT, "system:node:a", "developers", &usages);
-        assert_eq!(refused(&stranger), "subject organization is not system:nodes");
-        let node = object(request::KUBELET_CLIENT, "system:node:a", "system:nodes", &usages);
+        let non_node =
+            object(request::KUBELET_CLIENT_SIGNER, "system:node:a", "developers", &usages);
+        assert_eq!(rejection(&non_node), "subject organization is not system:nodes");
+        let node = object(request::KUBELET_CLIENT_SIGNER, "system:node:a", "system:nodes", &usages);
         assert!(signer().sign(&node, Timestamp::UNIX_EPOCH).is_ok());
-        let permissions: Vec<&str> = request::kubelet_permissions(&node)
+        let permissions: Vec<&str> = request::kubelet_permissions(&Csr::decode(&node))
             .unwrap()
             .into_iter()
-            .map(|(name, _)| name)
+            .map(|permission| permission.subresource)
             .collect();
         assert_eq!(permissions, ["selfnodeclient", "nodeclient"]);
-        assert_eq!(request::kubelet_permissions(&stranger), None);
-        let of_node = |signer: &str, usages: &[&str]| {
-            refused(&object(signer, "system:node:a", "system:nodes", usages))
+        assert_eq!(request::kubelet_permissions(&Csr::decode(&non_node)), None);
+        let node_rejection = |signer: &str, usages: &[&str]| {
+            rejection(&object(signer, "system:node:a", "system:nodes", usages))
         };
         assert_eq!(
-            of_node(request::KUBELET_CLIENT, &["client auth"]),
+            node_rejection(request::KUBELET_CLIENT_SIGNER, &["client auth"]),
             "usages did not match [client auth digital signature key encipherment]"
         );
         assert_eq!(
-            of_node(request::KUBELET_SERVING, &usages),
+            node_rejection(request::KUBELET_SERVING_SIGNER, &usages),
             "DNS or IP subjectAltName is required"
         );
         assert_eq!(
-            refused(&by_openssl(request::KUBELET_CLIENT, &usages)),
+            rejection(&openssl_csr(request::KUBELET_CLIENT_SIGNER, &usages)),
             "DNS subjectAltNames are not allowed"
         );
     }
 
     /// A node's CSR generated by openssl: a P-384 key, a SHA-256 signature, and extensions besides
     /// the SANs.
-    fn by_openssl(signer: &str, usages: &[&str]) -> Value {
+    fn openssl_csr(signer: &str, usages: &[&str]) -> Value {
         json!({
             "spec": {
                 "request": BASE64_STANDARD.encode(include_str!("request.pem")),
@@ -350,15 +361,16 @@ mod tests {
     #[test]
     fn certificate_has_requested_key_and_sans_and_a_unique_serial() {
         let signer = signer();
-        let object = by_openssl(request::KUBELET_SERVING, &["server auth", "digital signature"]);
-        let made = [(); 2].map(|()| {
+        let object =
+            openssl_csr(request::KUBELET_SERVING_SIGNER, &["server auth", "digital signature"]);
+        let issued = [(); 2].map(|()| {
             BASE64_STANDARD.decode(signer.sign(&object, Timestamp::now()).unwrap()).unwrap()
         });
-        let made = made.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
-        let [first, second] = made.each_ref().map(|pem| pem.parse_x509().unwrap());
+        let issued = issued.map(|pem| x509_parser::pem::parse_x509_pem(&pem).unwrap().1);
+        let [first, second] = issued.each_ref().map(|pem| pem.parse_x509().unwrap());
         assert_eq!(
             first.public_key().raw,
-            request::read(&request::der(&object).unwrap()).unwrap().key
+            request::parse(&request::der(&Csr::decode(&object)).unwrap()).unwrap().key
         );
         let curve = first.public_key().algorithm.parameters.as_ref().unwrap().as_oid().unwrap();
         assert_eq!(curve.to_id_string(), "1.3.132.0.34");
@@ -369,15 +381,15 @@ mod tests {
 
     #[test]
     fn certificate_does_not_outlive_the_ca() {
-        let authority = include_str!("p384.pem");
-        let signer = Signer::from_pem(authority, authority).unwrap();
-        let end = end_of(authority.as_bytes()).unwrap();
-        let csr = object(request::CLIENT, "jane", "developers", &["client auth"]);
+        let ca = include_str!("p384.pem");
+        let signer = Signer::from_pem(ca, ca).unwrap();
+        let not_after = parse_not_after(ca.as_bytes()).unwrap();
+        let csr = object(request::CLIENT_SIGNER, "jane", "developers", &["client auth"]);
         assert_eq!(
-            expiry(&signer.sign(&csr, end - jiff::SignedDuration::from_mins(1)).unwrap()),
-            Some(end)
+            expiry(&signer.sign(&csr, not_after - jiff::SignedDuration::from_mins(1)).unwrap()),
+            Some(not_after)
         );
-        assert!(matches!(signer.sign(&csr, end), Err(SignerError::Expired(_))));
+        assert!(matches!(signer.sign(&csr, not_after), Err(SignerError::Expired(_))));
     }
 
     #[test]
@@ -385,21 +397,21 @@ mod tests {
         let group = DnType::OrganizationName;
         let user = DnType::CommonName;
         let node = [(group.clone(), "system:nodes".into()), (user.clone(), "system:node:a".into())];
-        let root = asking(&[(group.clone(), "system:masters".into()), (user, "root".into())]);
+        let root = request_pem(&[(group.clone(), "system:masters".into()), (user, "root".into())]);
         // Repeat an attribute by its OID, which rcgen treats as a different attribute.
-        let second = |number| DnType::CustomDnType(vec![2, 5, 4, number]);
+        let second = |index| DnType::CustomDnType(vec![2, 5, 4, index]);
         let other_node = [&node[..], &[(second(3), "system:node:b".into())]].concat();
         let masters = DnValue::BmpString(BmpString::try_from("system:masters").unwrap());
         let hidden_group = [&node[..], &[(second(10), masters.clone())]].concat();
         let unreadable = [(group, masters), node[1].clone()];
         let bad = [
-            format!("x{root}{}", asking(&node)),
-            asking(&other_node),
-            asking(&hidden_group),
-            asking(&unreadable),
+            format!("x{root}{}", request_pem(&node)),
+            request_pem(&other_node),
+            request_pem(&hidden_group),
+            request_pem(&unreadable),
         ];
-        for (number, pem) in bad.iter().enumerate() {
-            for signer_name in [request::KUBELET_CLIENT, request::CLIENT] {
+        for (index, pem) in bad.iter().enumerate() {
+            for signer_name in [request::KUBELET_CLIENT_SIGNER, request::CLIENT_SIGNER] {
                 let mut csr = object(
                     signer_name,
                     "system:node:a",
@@ -410,9 +422,9 @@ mod tests {
                 csr["spec"]["request"] = json!(BASE64_STANDARD.encode(pem));
                 assert!(
                     signer().sign(&csr, Timestamp::UNIX_EPOCH).is_err(),
-                    "{number} by {signer_name}"
+                    "{index} by {signer_name}"
                 );
-                assert_eq!(request::kubelet_permissions(&csr), None, "{number}");
+                assert_eq!(request::kubelet_permissions(&Csr::decode(&csr)), None, "{index}");
             }
         }
     }
@@ -435,13 +447,16 @@ mod tests {
         };
         let single = Signers { cluster: Some(Arc::clone(&cluster)), kubelet_serving: None };
         for (signers, name, expected) in [
-            (&both, request::KUBELET_SERVING, &nodes),
-            (&both, request::KUBELET_CLIENT, &cluster),
-            (&both, request::CLIENT, &cluster),
-            (&single, request::KUBELET_SERVING, &cluster),
+            (&both, request::KUBELET_SERVING_SIGNER, &nodes),
+            (&both, request::KUBELET_CLIENT_SIGNER, &cluster),
+            (&both, request::CLIENT_SIGNER, &cluster),
+            (&single, request::KUBELET_SERVING_SIGNER, &cluster),
         ] {
             assert!(
-                Arc::ptr_eq(&signers.of(&by_openssl(name, &[])).unwrap(), &expected.now()),
+                Arc::ptr_eq(
+                    &signers.for_csr(&Csr::decode(&openssl_csr(name, &[]))).unwrap(),
+                    &expected.now()
+                ),
                 "{name}"
             );
         }

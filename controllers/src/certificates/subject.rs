@@ -7,7 +7,7 @@ use x509_parser::asn1_rs::{Any, BitString, FromDer, Sequence, ToDer};
 
 /// Index of the subject in the TBSCertificate: after version, serial number, algorithm, issuer and
 /// validity. The public key follows.
-const SUBJECT: usize = 5;
+const SUBJECT_INDEX: usize = 5;
 
 /// Replaces a certificate's subject and public key, and signs it again. All values are DER. Returns
 /// `None` if parsing or signing fails.
@@ -17,28 +17,28 @@ pub fn replace(
     key: &[u8],
     sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
 ) -> Option<Vec<u8>> {
-    let [signed, algorithm, _] = fields(certificate)?[..] else { return None };
-    let mut signed = fields(signed)?;
-    signed.get_mut(SUBJECT..SUBJECT + 2)?.copy_from_slice(&[subject, key]);
-    let signed = sequence(&signed)?;
-    let signature = BitString::new(0, &sign(&signed)?).to_der_vec().ok()?;
-    sequence(&[&signed, algorithm, &signature])
+    let [tbs_certificate, algorithm, _] = elements(certificate)?[..] else { return None };
+    let mut tbs_certificate = elements(tbs_certificate)?;
+    tbs_certificate.get_mut(SUBJECT_INDEX..SUBJECT_INDEX + 2)?.copy_from_slice(&[subject, key]);
+    let tbs_certificate = sequence(&tbs_certificate)?;
+    let signature = BitString::new(0, &sign(&tbs_certificate)?).to_der_vec().ok()?;
+    sequence(&[&tbs_certificate, algorithm, &signature])
 }
 
 /// Splits a DER SEQUENCE into its encoded elements.
-fn fields(sequence: &[u8]) -> Option<Vec<&[u8]>> {
-    let (_, whole) = Any::from_der(sequence).ok()?;
-    let mut rest = whole.data;
-    let mut fields = Vec::new();
+fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
+    let (_, parsed) = Any::from_der(sequence).ok()?;
+    let mut rest = parsed.data;
+    let mut elements = Vec::new();
     while !rest.is_empty() {
         let (after, _) = Any::from_der(rest).ok()?;
-        fields.push(&rest[..rest.len() - after.len()]);
+        elements.push(&rest[..rest.len() - after.len()]);
         rest = after;
     }
-    Some(fields)
+    Some(elements)
 }
 
 /// Wraps DER-encoded values in a SEQUENCE.
-pub fn sequence(fields: &[&[u8]]) -> Option<Vec<u8>> {
-    Sequence::new(fields.concat().into()).to_der_vec().ok()
+pub fn sequence(elements: &[&[u8]]) -> Option<Vec<u8>> {
+    Sequence::new(elements.concat().into()).to_der_vec().ok()
 }

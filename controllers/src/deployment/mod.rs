@@ -86,7 +86,7 @@ fn replica_counts(set: &Workload) -> ReplicaCounts {
     ReplicaCounts {
         replicas: set.spec.replicas,
         available: set.status.available_replicas,
-        max_replicas: max_replicas,
+        max_replicas,
     }
 }
 

@@ -8,12 +8,15 @@ use serde_json::{Value, json};
 
 use super::{
     CONTROLLER,
-    index::ADDRESSES_MAX,
-    objects::{Class, GATEWAY_GROUP, Gateway, Listener, Object, Reference, Route, source},
+    index::MAX_ADDRESSES,
+    objects::{
+        Class, FromNamespaces, GATEWAY_GROUP, Gateway, Listener, ListenerProtocol, Object,
+        ParentRef, Reference, Route, source,
+    },
     patterns,
-    plan::{Plan, describe, foreign_certificate, unless},
+    plan::{DesiredCondition, Plan, describe, foreign_certificate_message, true_unless},
     secret::KeyPair,
-    shard::listener_claim,
+    shard::listener_key,
     view::{GatewayCaches, Problem, View},
 };
 
@@ -22,8 +25,9 @@ const ROUTE_KINDS: [&str; 2] = ["HTTPRoute", "GRPCRoute"];
 pub fn compile_class(view: &View<'_>, class: &Object<Class>) -> Plan {
     let mut plan = Plan::new("GatewayClass", class);
     if class.spec.controller == CONTROLLER {
-        let disabled = (!view.is_enabled)
-            .then(|| ("Unsupported", "the servers run with --disable-ingress".to_owned()));
+        let disabled = (!view.is_enabled).then(|| {
+            Problem::new("Unsupported", "the servers run with --disable-ingress".to_owned())
+        });
         let problem = disabled.or_else(|| {
             class.spec.parameters.map(|_| unsupported("InvalidParameters", "parametersRef"))
         });
@@ -31,30 +35,33 @@ pub fn compile_class(view: &View<'_>, class: &Object<Class>) -> Plan {
             "conditions": plan.conditions(
                 view,
                 &class.status,
-                &[unless("Accepted", problem.as_ref())],
+                &[true_unless("Accepted", problem.as_ref())],
             ),
         });
     }
     plan
 }
 
-fn unsupported(reason: &'static str, what: &str) -> Problem {
-    (reason, format!("{what} is not supported"))
+fn unsupported(reason: &'static str, feature: &str) -> Problem {
+    Problem::new(reason, format!("{feature} is not supported"))
 }
 
 impl Gateway {
     fn rejection(&self) -> Option<Problem> {
-        let has_listener_sets = self.allowed_listeners["namespaces"]["from"]
-            .as_str()
-            .is_some_and(|from| from != "None");
+        let has_listener_sets = self
+            .allowed_listeners
+            .namespaces
+            .from
+            .as_ref()
+            .is_some_and(|from| *from != FromNamespaces::None);
         let checks = [
             (
-                self.addresses.iter().any(|address| address["value"].is_string()),
+                self.addresses.iter().any(|address| address.value.is_some()),
                 "UnsupportedAddress",
                 "spec.addresses",
             ),
             (
-                self.infrastructure["parametersRef"].is_object(),
+                self.infrastructure.parameters_ref.is_some(),
                 "InvalidParameters",
                 "spec.infrastructure.parametersRef",
             ),
@@ -74,7 +81,7 @@ fn is_kind(allowed: &Reference, kind: &str) -> bool {
 
 impl Listener {
     pub fn host(&self) -> Host {
-        patterns::host(&self.hostname, Host::Subdomains)
+        patterns::parse_host(&self.hostname, Host::Subdomains)
     }
 
     /// What the Gateway must hold to serve the listener. The routes of a listener without a
@@ -88,11 +95,11 @@ impl Listener {
     }
 
     pub fn has_tls(&self) -> bool {
-        self.protocol == "HTTPS"
+        self.protocol == ListenerProtocol::HTTPS
     }
 
     fn is_http(&self) -> bool {
-        self.has_tls() || self.protocol == "HTTP"
+        self.has_tls() || self.protocol == ListenerProtocol::HTTP
     }
 
     fn supports(&self, kind: &str) -> bool {
@@ -108,19 +115,19 @@ pub struct ListenerState {
 }
 
 impl ListenerState {
-    pub fn of(
+    pub fn evaluate(
         view: &View<'_>,
         api: &GatewayCaches,
         gateway: &Object<Gateway>,
         listener: &Listener,
     ) -> Self {
-        let own = source("Gateway", &gateway.metadata);
+        let gateway_source = source("Gateway", &gateway.metadata);
         let port = listener.port;
         let tls = listener.has_tls();
-        let port_of_other_protocol = if tls { HTTP_PORT } else { HTTPS_PORT };
+        let other_protocol_port = if tls { HTTP_PORT } else { HTTPS_PORT };
         let rejection = if !listener.is_http() {
             Some(unsupported("UnsupportedProtocol", &format!("the protocol {}", listener.protocol)))
-        } else if port == port_of_other_protocol {
+        } else if port == other_protocol_port {
             Some(unsupported("PortUnavailable", &format!("{} on port {port}", listener.protocol)))
         } else if !listener.tls.options.is_empty() || listener.tls.frontend_validation.is_some() {
             Some(unsupported("UnsupportedValue", "tls.options or tls.frontendValidation"))
@@ -133,25 +140,31 @@ impl ListenerState {
             .iter()
             .any(|other| other.port == port && other.is_http() && other.has_tls() != tls);
         let older = view
-            .holder(&listener_claim(table::Listener { port, tls: !tls }))
-            .filter(|holder| *holder < own);
-        let conflict = if let Some(other) = older.as_ref().or(is_mixed.then_some(&own)) {
-            Some((
+            .oldest_publisher(&listener_key(table::Listener { port, tls: !tls }))
+            .filter(|publisher| *publisher < gateway_source);
+        let conflict = if let Some(other) = older.as_ref().or(is_mixed.then_some(&gateway_source)) {
+            Some(Problem::new(
                 "ProtocolConflict",
                 format!("{} uses port {port} with another protocol", describe(other)),
             ))
         } else {
-            let owner = view.certificate_owner(port, &listener.host(), &own, &[listener.host()]);
-            let foreign = owner.filter(|owner| tls && owner.namespace != own.namespace);
-            foreign.map(|owner| ("HostnameConflict", foreign_certificate(&listener.host(), &owner)))
+            let owner =
+                view.certificate_owner(port, &listener.host(), &gateway_source, &[listener.host()]);
+            let foreign = owner.filter(|owner| tls && owner.namespace != gateway_source.namespace);
+            foreign.map(|owner| {
+                Problem::new(
+                    "HostnameConflict",
+                    foreign_certificate_message(&listener.host(), &owner),
+                )
+            })
         };
         let key_pair = match listener.tls.certificate_refs.as_slice() {
             _ if !tls => Ok(None),
             [secret] if secret.group.is_empty() && secret.kind == "Secret" => view
-                .granted(api, &own, secret)
+                .permitted_namespace(api, &gateway_source, secret)
                 .and_then(|namespace| view.key_pair(namespace, &secret.name))
                 .map(Some),
-            _ => Err((
+            _ => Err(Problem::new(
                 "InvalidCertificateRef",
                 "tls.certificateRefs must name exactly one Secret".to_owned(),
             )),
@@ -165,9 +178,9 @@ impl ListenerState {
         if self.problem().is_none() {
             self.rejection = plan.acquire(view, &claims, None).err();
             self.conflict =
-                self.rejection.clone().filter(|(reason, _)| *reason == "HostnameConflict");
+                self.rejection.clone().filter(|problem| problem.reason == "HostnameConflict");
         }
-        claims.iter().for_each(|claim| plan.keep(view, claim, None));
+        claims.iter().for_each(|claim| plan.keep_if_owned(view, claim, None));
     }
 
     /// Why the listener is not in the table.
@@ -181,10 +194,9 @@ pub fn parent_gateway<'a>(
     route: &'a Object<Route>,
     parent: &'a Value,
 ) -> Option<(&'a str, &'a str)> {
-    let name = parent["name"]
-        .as_str()
-        .filter(|_| parent["group"] == GATEWAY_GROUP && parent["kind"] == "Gateway")?;
-    Some((parent["namespace"].as_str().unwrap_or(&route.metadata.namespace), name))
+    let parent = ParentRef::decode(parent);
+    let name = parent.name.filter(|_| parent.group == GATEWAY_GROUP && parent.kind == "Gateway")?;
+    Some((parent.namespace.unwrap_or(&route.metadata.namespace), name))
 }
 
 /// The listeners to which an entry of `parentRefs` attaches a route, each with a host that it has
@@ -196,36 +208,42 @@ pub fn attach<'a>(
     route: &Object<Route>,
     parent: &Value,
 ) -> Result<Vec<(&'a Listener, Host)>, Problem> {
+    let parent = ParentRef::decode(parent);
     let is_selected = |listener: &&Listener| {
-        parent["sectionName"].as_str().is_none_or(|name| name == listener.name)
-            && parent["port"].as_u64().is_none_or(|port| port == u64::from(listener.port))
+        parent.section_name.is_none_or(|name| name == listener.name)
+            && parent.port.is_none_or(|port| port == u64::from(listener.port))
     };
     let mut listeners: Vec<_> = gateway.spec.listeners.iter().filter(is_selected).collect();
     if listeners.is_empty() {
-        return Err(("NoMatchingParent", "no listener has this sectionName and port".to_owned()));
+        return Err(Problem::new(
+            "NoMatchingParent",
+            "no listener has this sectionName and port".to_owned(),
+        ));
     }
     let namespace = &route.metadata.namespace;
     listeners.retain(|listener| {
         let allowed = &listener.allowed_routes.namespaces;
-        let is_allowed = match (allowed.from.as_str(), &allowed.selector) {
-            ("All", _) => true,
-            ("Same", _) => *namespace == gateway.metadata.namespace,
-            ("Selector", Some(selector)) => {
-                let found = view.get(&view.caches.namespaces, "Namespace", "", namespace);
-                found.is_some_and(|found| selector.matches(&found.metadata.labels))
+        let is_allowed = match (&allowed.from, &allowed.selector) {
+            (FromNamespaces::All, _) => true,
+            (FromNamespaces::Same, _) => *namespace == gateway.metadata.namespace,
+            (FromNamespaces::Selector, Some(selector)) => {
+                let cached = view.get(&view.caches.namespaces, "Namespace", "", namespace);
+                cached.is_some_and(|cached| selector.matches(&cached.metadata.labels))
             }
             _ => false,
         };
         is_allowed && listener.supports(kind)
     });
     if listeners.is_empty() {
-        return Err((
+        return Err(Problem::new(
             "NotAllowedByListeners",
             format!("no listener allows {kind}s from the namespace {namespace}"),
         ));
     }
-    let named = route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains));
-    let hosts: Vec<_> = named.chain(route.spec.hostnames.is_empty().then_some(Host::Any)).collect();
+    let route_hosts =
+        route.spec.hostnames.iter().map(|name| patterns::parse_host(name, Host::Subdomains));
+    let hosts: Vec<_> =
+        route_hosts.chain(route.spec.hostnames.is_empty().then_some(Host::Any)).collect();
     let mut attached = Vec::new();
     for listener in listeners {
         attached.extend(
@@ -235,7 +253,7 @@ pub fn attach<'a>(
         );
     }
     if attached.is_empty() {
-        return Err((
+        return Err(Problem::new(
             "NoMatchingListenerHostname",
             "no listener matches the route's hostnames".to_owned(),
         ));
@@ -250,7 +268,7 @@ fn attachments<'a>(
     gateway: &'a Object<Gateway>,
 ) -> Vec<&'a str> {
     view.track("routes", "", "");
-    let own = Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str()));
+    let gateway_id = Some((gateway.metadata.namespace.as_str(), gateway.metadata.name.as_str()));
     let mut names = Vec::new();
     for (kind, routes) in ROUTE_KINDS.into_iter().zip([&api.http_routes, &api.grpc_routes]) {
         for route in routes.list() {
@@ -258,7 +276,7 @@ fn attachments<'a>(
                 .spec
                 .parent_refs
                 .iter()
-                .filter(|parent| parent_gateway(&route, parent) == own);
+                .filter(|parent| parent_gateway(&route, parent) == gateway_id);
             let attached = parents
                 .flat_map(|parent| attach(view, gateway, kind, &route, parent).unwrap_or_default());
             names.extend(
@@ -283,15 +301,16 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) 
                 .listeners
                 .iter()
                 .flat_map(Listener::claims)
-                .for_each(|claim| plan.keep(view, &claim, None));
-            view.is_published
-                .then(|| ("Pending", "its GatewayClass is absent or not accepted".to_owned()))
+                .for_each(|claim| plan.keep_if_owned(view, &claim, None));
+            view.is_published.then(|| {
+                Problem::new("Pending", "its GatewayClass is absent or not accepted".to_owned())
+            })
         }
     };
     if problem.is_some() {
-        let wanted = ["Accepted", "Programmed"].map(|kind| unless(kind, problem.as_ref()));
+        let desired = ["Accepted", "Programmed"].map(|kind| true_unless(kind, problem.as_ref()));
         plan.status = json!({
-            "conditions": plan.conditions(view, &gateway.status, &wanted),
+            "conditions": plan.conditions(view, &gateway.status, &desired),
             "addresses": null,
             "listeners": null,
         });
@@ -311,11 +330,12 @@ fn add_listeners(
     let mut addresses = BTreeSet::new();
     for listener in &gateway.spec.listeners {
         let port = listener.port;
-        let mut state = ListenerState::of(view, api, gateway, listener);
+        let mut state = ListenerState::evaluate(view, api, gateway, listener);
         state.acquire(view, plan, listener);
-        let unprogrammed = if let Some((reason, message)) = state.problem() {
-            plan.warnings.insert((*reason, format!("listener {}: {message}", listener.name)));
-            Some(("Invalid", message.clone()))
+        let unprogrammed = if let Some(Problem { reason, message }) = state.problem() {
+            plan.warnings
+                .insert(Problem::new(reason, format!("listener {}: {message}", listener.name)));
+            Some(Problem::new("Invalid", message.clone()))
         } else {
             plan.shard.listeners.push(table::Listener { port, tls: listener.has_tls() });
             match state.key_pair.clone()? {
@@ -329,7 +349,10 @@ fn add_listeners(
             }
             let serving = view.addresses(port);
             let pending = serving.is_empty().then(|| {
-                ("Pending", format!("no ready node serves port {port}; see kontiki status"))
+                Problem::new(
+                    "Pending",
+                    format!("no ready node serves port {port}; see kontiki status"),
+                )
             });
             addresses.extend(serving);
             pending
@@ -340,19 +363,27 @@ fn add_listeners(
             json!(attachments.iter().filter(|name| **name == listener.name).count());
         statuses.push(status);
     }
-    let invalid = (!rejected.is_empty())
-        .then(|| ("ListenersNotValid", format!("invalid listeners: {}", rejected.join(", "))));
+    let invalid = (!rejected.is_empty()).then(|| {
+        Problem::new("ListenersNotValid", format!("invalid listeners: {}", rejected.join(", ")))
+    });
     let invalid = gateway.spec.rejection().or(invalid);
     let unprogrammed = if plan.is_empty() {
-        Some(("Invalid", "no listener is valid".to_owned()))
+        Some(Problem::new("Invalid", "no listener is valid".to_owned()))
     } else {
         addresses.is_empty().then(|| {
-            ("AddressNotAssigned", "no ready node serves its ports; see kontiki status".to_owned())
+            Problem::new(
+                "AddressNotAssigned",
+                "no ready node serves its ports; see kontiki status".to_owned(),
+            )
         })
     };
-    let wanted = [
-        ("Accepted", rejected.len() < statuses.len(), invalid.as_ref()),
-        unless("Programmed", unprogrammed.as_ref()),
+    let desired = [
+        DesiredCondition {
+            kind: "Accepted",
+            is_true: rejected.len() < statuses.len(),
+            problem: invalid.as_ref(),
+        },
+        true_unless("Programmed", unprogrammed.as_ref()),
     ];
     let entry = |value: &String| {
         json!({
@@ -360,9 +391,9 @@ fn add_listeners(
             "value": value,
         })
     };
-    let addresses: Vec<_> = addresses.iter().take(ADDRESSES_MAX).map(entry).collect();
+    let addresses: Vec<_> = addresses.iter().take(MAX_ADDRESSES).map(entry).collect();
     plan.status = json!({
-        "conditions": plan.conditions(view, &gateway.status, &wanted),
+        "conditions": plan.conditions(view, &gateway.status, &desired),
         "addresses": addresses,
         "listeners": statuses,
     });
@@ -384,12 +415,16 @@ fn listener_status(
     let unknown = unknown.map(|allowed| {
         unsupported("InvalidRouteKinds", &format!("{}.{}", allowed.kind, allowed.group))
     });
-    let no_conflict = ("NoConflicts", String::new());
-    let wanted = [
-        unless("Accepted", state.rejection.as_ref()),
-        unless("Programmed", unprogrammed),
-        unless("ResolvedRefs", state.key_pair.as_ref().err().or(unknown.as_ref())),
-        ("Conflicted", state.conflict.is_some(), state.conflict.as_ref().or(Some(&no_conflict))),
+    let no_conflict = Problem::new("NoConflicts", String::new());
+    let desired = [
+        true_unless("Accepted", state.rejection.as_ref()),
+        true_unless("Programmed", unprogrammed),
+        true_unless("ResolvedRefs", state.key_pair.as_ref().err().or(unknown.as_ref())),
+        DesiredCondition {
+            kind: "Conflicted",
+            is_true: state.conflict.is_some(),
+            problem: state.conflict.as_ref().or(Some(&no_conflict)),
+        },
     ];
     let old = plan.old_status["listeners"]
         .as_array()
@@ -402,6 +437,6 @@ fn listener_status(
         "supportedKinds": kinds.map(
             |kind| json!({"group": GATEWAY_GROUP, "kind": kind})
         ).collect::<Value>(),
-        "conditions": plan.conditions(view, old.unwrap_or(&Value::Null), &wanted),
+        "conditions": plan.conditions(view, old.unwrap_or(&Value::Null), &desired),
     })
 }

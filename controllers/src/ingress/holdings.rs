@@ -32,19 +32,19 @@ pub enum Stage {
 }
 
 #[derive(Default)]
-struct Object {
+struct ObjectHoldings {
     planned: Holders,
     published: Holders,
     /// When the object stopped naming each claim that it still holds.
     releases: BTreeMap<Claim, Timestamp>,
 }
 
-impl Object {
+impl ObjectHoldings {
     fn get(&self, claim: &Claim) -> Option<&Arc<Holder>> {
         self.planned.get(claim).or_else(|| self.published.get(claim))
     }
 
-    fn all(&self) -> Holders {
+    fn merged(&self) -> Holders {
         self.published
             .iter()
             .chain(&self.planned)
@@ -55,7 +55,7 @@ impl Object {
 
 #[derive(Default)]
 pub struct Holdings {
-    objects: HashMap<ObjectKey, Object>,
+    objects: HashMap<ObjectKey, ObjectHoldings>,
     by_claim: HashMap<Claim, BTreeSet<ObjectKey>>,
 }
 
@@ -68,44 +68,44 @@ pub struct Changes {
 }
 
 /// Whether every namespace may hold the claim.
-pub fn is_common(claim: &Claim) -> bool {
+pub fn is_shared_by_all(claim: &Claim) -> bool {
     matches!(claim, Claim::Port(HTTP_PORT | HTTPS_PORT))
 }
 
 impl Holdings {
-    pub fn of_object(&self, key: &ObjectKey) -> Holders {
-        self.objects.get(key).map(Object::all).unwrap_or_default()
+    pub fn held_by(&self, key: &ObjectKey) -> Holders {
+        self.objects.get(key).map(ObjectHoldings::merged).unwrap_or_default()
     }
 
     pub fn get(&self, key: &ObjectKey, claim: &Claim) -> Option<&Arc<Holder>> {
         self.objects.get(key)?.get(claim)
     }
 
-    /// Empty for a [common](is_common) claim.
-    pub fn of_claim<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Arc<Holder>> {
+    /// Empty for a claim that is [shared by all](is_shared_by_all).
+    pub fn holders_of<'a>(&'a self, claim: &'a Claim) -> impl Iterator<Item = &'a Arc<Holder>> {
         self.by_claim.get(claim).into_iter().flatten().filter_map(move |key| self.get(key, claim))
     }
 
     pub fn replace(&mut self, key: &ObjectKey, stage: Stage, holders: Holders) -> Changes {
         let object = self.objects.entry(key.clone()).or_default();
-        let before = object.all();
+        let before = object.merged();
         match stage {
             Stage::Planned => object.planned = holders,
             Stage::Published => object.published = holders,
         }
-        let after = object.all();
+        let after = object.merged();
         if after.is_empty() {
             self.objects.remove(key);
         }
         let mut changes = Changes { has_object_changed: before != after, ..Changes::default() };
         let claims: BTreeSet<_> =
-            before.keys().chain(after.keys()).filter(|claim| !is_common(claim)).collect();
+            before.keys().chain(after.keys()).filter(|claim| !is_shared_by_all(claim)).collect();
         for claim in claims.into_iter().filter(|claim| before.get(claim) != after.get(claim)) {
             self.by_claim.entry(claim.clone()).or_default().remove(key);
             // Another object with the same terms hides the change, so that a host's many objects do
             // not recompile each other.
             let is_hidden = |changed: &Arc<Holder>| {
-                self.of_claim(claim).any(|other| {
+                self.holders_of(claim).any(|other| {
                     other.source.namespace == key.namespace && other.holding == changed.holding
                 })
             };
@@ -130,11 +130,11 @@ impl Holdings {
         now: Timestamp,
     ) -> BTreeMap<Claim, Timestamp> {
         let Some(object) = self.objects.get_mut(key) else { return BTreeMap::new() };
-        let dated = claims.into_iter().map(|claim| {
+        let released_at = claims.into_iter().map(|claim| {
             let since = object.releases.get(&claim).copied().unwrap_or(now);
             (claim, since)
         });
-        object.releases = dated.collect();
+        object.releases = released_at.collect();
         object.releases.clone()
     }
 }

@@ -1,5 +1,5 @@
 //! Indexes that keep the cost of a change independent of the table's size: which objects read an
-//! input, which shards claim a match or a server name, which objects hold a host or a port, and
+//! input, which shards publish a match or a server name, which objects hold a host or a port, and
 //! which nodes serve a port.
 
 use std::{
@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 
 use super::{
     holdings::{Holder, Holders, Holdings, Stage},
-    ownership::name_of,
-    shard::Stored,
+    ownership::claim_name,
+    shard::PublishedShard,
 };
 use crate::{
     endpoint_slice::Service,
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// The most addresses that a Gateway's status may have.
-pub const ADDRESSES_MAX: usize = 16;
+pub const MAX_ADDRESSES: usize = 16;
 
 /// Identifies an object of any kind. As an input, an empty name stands for all objects of the kind
 /// in the namespace.
@@ -39,7 +39,7 @@ pub fn key(kind: &str, namespace: &str, name: &str) -> ObjectKey {
 }
 
 #[derive(Default)]
-struct Reads {
+struct Dependencies {
     by_input: HashMap<ObjectKey, HashSet<ObjectKey>>,
     by_reader: HashMap<ObjectKey, Vec<ObjectKey>>,
 }
@@ -49,10 +49,11 @@ pub struct Index {
     /// Held from a compilation's first ownership decision until its holdings are recorded.
     pub planning: Mutex<()>,
     holdings: Mutex<Holdings>,
-    reads: Mutex<Reads>,
-    claims: Mutex<HashMap<String, BTreeSet<Source>>>,
+    dependencies: Mutex<Dependencies>,
+    /// The objects whose published shards have each conflict key, the oldest first.
+    publishers: Mutex<HashMap<String, BTreeSet<Source>>>,
     /// The number of ready nodes, by port and address.
-    served: Mutex<BTreeMap<(u16, String), usize>>,
+    ready_node_counts: Mutex<BTreeMap<(u16, String), usize>>,
     /// What has a listener's port instead of the proxy, by port and node.
     conflicts: Mutex<BTreeMap<(u16, String), String>>,
 }
@@ -63,9 +64,9 @@ impl Index {
             queue,
             planning: Mutex::default(),
             holdings: Mutex::default(),
-            reads: Mutex::default(),
-            claims: Mutex::default(),
-            served: Mutex::default(),
+            dependencies: Mutex::default(),
+            publishers: Mutex::default(),
+            ready_node_counts: Mutex::default(),
             conflicts: Mutex::default(),
         }
     }
@@ -73,44 +74,44 @@ impl Index {
     /// Makes changes of `input` enqueue `reader`. Call it before the read, so that no change is
     /// missed.
     pub fn track(&self, reader: &ObjectKey, input: ObjectKey) {
-        let mut reads = self.reads.lock();
-        if reads.by_input.entry(input.clone()).or_default().insert(reader.clone()) {
-            reads.by_reader.entry(reader.clone()).or_default().push(input);
+        let mut dependencies = self.dependencies.lock();
+        if dependencies.by_input.entry(input.clone()).or_default().insert(reader.clone()) {
+            dependencies.by_reader.entry(reader.clone()).or_default().push(input);
         }
     }
 
     pub fn untrack(&self, reader: &ObjectKey) {
-        let mut reads = self.reads.lock();
-        for input in reads.by_reader.remove(reader).unwrap_or_default() {
-            if reads
+        let mut dependencies = self.dependencies.lock();
+        for input in dependencies.by_reader.remove(reader).unwrap_or_default() {
+            if dependencies
                 .by_input
                 .get_mut(&input)
                 .is_some_and(|readers| readers.remove(reader) && readers.is_empty())
             {
-                reads.by_input.remove(&input);
+                dependencies.by_input.remove(&input);
             }
         }
     }
 
     fn readers(&self, input: &ObjectKey) -> HashSet<ObjectKey> {
-        self.reads.lock().by_input.get(input).cloned().unwrap_or_default()
+        self.dependencies.lock().by_input.get(input).cloned().unwrap_or_default()
     }
 
-    pub fn changed(&self, kind: &str, namespace: &str, name: &str) {
+    pub fn enqueue_readers(&self, kind: &str, namespace: &str, name: &str) {
         self.readers(&key(kind, namespace, name))
             .into_iter()
             .for_each(|reader| self.queue.add(reader));
     }
 
     pub fn replace_service(&self, key: &ObjectKey, old: Option<&Service>, new: Option<&Service>) {
-        self.changed("Service", &key.namespace, &key.name);
+        self.enqueue_readers("Service", &key.namespace, &key.name);
         for port in old
             .into_iter()
             .chain(new)
             .flat_map(|service| &service.spec.ports)
             .filter(|port| port.node_port != 0)
         {
-            self.changed("nodePort", "", &port.node_port.to_string());
+            self.enqueue_readers("nodePort", "", &port.node_port.to_string());
         }
     }
 
@@ -122,38 +123,39 @@ impl Index {
             .for_each(|reader| self.queue.add_after(reader, Duration::from_millis(500)));
     }
 
-    /// The oldest object whose published shard has this claim.
-    pub fn holder(&self, claim: &str) -> Option<Source> {
-        self.claims.lock().get(claim)?.first().cloned()
+    /// The oldest object whose published shard has this conflict key.
+    pub fn oldest_publisher(&self, conflict_key: &str) -> Option<Source> {
+        self.publishers.lock().get(conflict_key)?.first().cloned()
     }
 
-    pub fn has_published(&self, claim: &str, source: &Source) -> bool {
-        self.claims.lock().get(claim).is_some_and(|sources| sources.contains(source))
+    pub fn has_published(&self, conflict_key: &str, source: &Source) -> bool {
+        self.publishers.lock().get(conflict_key).is_some_and(|sources| sources.contains(source))
     }
 
     /// An inferred holding counts only if its namespace wins one of its conflicts, and so was being
     /// served.
-    fn counts(&self, holder: &Holder) -> bool {
+    fn is_effective(&self, holder: &Holder) -> bool {
         let wins = |key: &String| {
-            self.holder(key).is_some_and(|winner| winner.namespace == holder.source.namespace)
+            self.oldest_publisher(key)
+                .is_some_and(|winner| winner.namespace == holder.source.namespace)
         };
         holder.inferred_from.as_ref().is_none_or(|keys| keys.is_empty() || keys.iter().any(wins))
     }
 
     pub fn holders(&self, claim: &Claim) -> Vec<Arc<Holder>> {
-        let mut holders: Vec<_> = self.holdings.lock().of_claim(claim).cloned().collect();
-        holders.retain(|holder| self.counts(holder));
+        let mut holders: Vec<_> = self.holdings.lock().holders_of(claim).cloned().collect();
+        holders.retain(|holder| self.is_effective(holder));
         holders
     }
 
-    pub fn held(&self, object: &ObjectKey, claim: &Claim) -> Option<Arc<Holder>> {
+    pub fn holding_of(&self, object: &ObjectKey, claim: &Claim) -> Option<Arc<Holder>> {
         let holder = self.holdings.lock().get(object, claim).cloned();
-        holder.filter(|holder| self.counts(holder))
+        holder.filter(|holder| self.is_effective(holder))
     }
 
     pub fn held_by(&self, object: &ObjectKey) -> Holders {
-        let mut holders = self.holdings.lock().of_object(object);
-        holders.retain(|_, holder| self.counts(holder));
+        let mut holders = self.holdings.lock().held_by(object);
+        holders.retain(|_, holder| self.is_effective(holder));
         holders
     }
 
@@ -169,13 +171,16 @@ impl Index {
 
     pub fn replace_holdings(&self, object: &ObjectKey, stage: Stage, holders: Holders) {
         let changes = self.holdings.lock().replace(object, stage, holders);
-        changes.claims.iter().for_each(|claim| self.changed("holders", "", &name_of(claim)));
+        changes
+            .claims
+            .iter()
+            .for_each(|claim| self.enqueue_readers("holders", "", &claim_name(claim)));
         if changes.has_object_changed {
-            self.changed("holdings", &object.namespace, &object.name);
+            self.enqueue_readers("holdings", &object.namespace, &object.name);
         }
     }
 
-    pub fn replace_shard(&self, old: Option<&Stored>, new: Option<&Stored>) {
+    pub fn replace_shard(&self, old: Option<&PublishedShard>, new: Option<&PublishedShard>) {
         if let Some(shard) = new.or(old) {
             self.replace_holdings(
                 &shard.owner(),
@@ -183,29 +188,31 @@ impl Index {
                 new.map(|new| new.holders.clone()).unwrap_or_default(),
             );
         }
-        let mut claims = self.claims.lock();
-        for claim in old.into_iter().chain(new).flat_map(|shard| &shard.claims) {
-            let holders = claims.entry(claim.clone()).or_default();
-            let before = holders.first().cloned();
+        let mut publishers = self.publishers.lock();
+        for conflict_key in old.into_iter().chain(new).flat_map(|shard| &shard.conflict_keys) {
+            let sources = publishers.entry(conflict_key.clone()).or_default();
+            let before = sources.first().cloned();
             if let Some(old) = old {
-                holders.remove(&old.source);
+                sources.remove(&old.source);
             }
-            holders
-                .extend(new.filter(|new| new.claims.contains(claim)).map(|new| new.source.clone()));
-            if holders.first() != before.as_ref() {
-                self.changed("claim", "", claim);
+            sources.extend(
+                new.filter(|new| new.conflict_keys.contains(conflict_key))
+                    .map(|new| new.source.clone()),
+            );
+            if sources.first() != before.as_ref() {
+                self.enqueue_readers("claim", "", conflict_key);
             }
-            if holders.is_empty() {
-                claims.remove(claim);
+            if sources.is_empty() {
+                publishers.remove(conflict_key);
             }
         }
         old.into_iter().chain(new).for_each(|shard| self.queue.add(shard.owner()));
     }
 
     pub fn addresses(&self, port: u16) -> Vec<String> {
-        let served = self.served.lock();
-        let of_port = served.range((port, String::new())..(port, char::MAX.to_string()));
-        of_port.take(ADDRESSES_MAX).map(|((_, address), _)| address.clone()).collect()
+        let ready_node_counts = self.ready_node_counts.lock();
+        let entries = ready_node_counts.range((port, String::new())..(port, char::MAX.to_string()));
+        entries.take(MAX_ADDRESSES).map(|((_, address), _)| address.clone()).collect()
     }
 
     /// Describes the first node on which the proxy does not get the port.
@@ -217,46 +224,46 @@ impl Index {
     }
 
     fn replace_conflicts(&self, old: Option<&Node>, new: Option<&Node>) {
-        let [old, new] = [old, new].map(|node| node.map(conflicts_of).unwrap_or_default());
-        for entry in old.keys().chain(new.keys()) {
-            let before = self.port_conflict(entry.0);
+        let [old, new] = [old, new].map(|node| node.map(proxy_port_conflicts).unwrap_or_default());
+        for entry @ (port, _) in old.keys().chain(new.keys()) {
+            let before = self.port_conflict(*port);
             match new.get(entry) {
                 Some(holder) => self.conflicts.lock().insert(entry.clone(), holder.clone()),
                 None => self.conflicts.lock().remove(entry),
             };
-            if self.port_conflict(entry.0) != before {
-                self.changed("port", "", &entry.0.to_string());
+            if self.port_conflict(*port) != before {
+                self.enqueue_readers("port", "", &port.to_string());
             }
         }
     }
 
     pub fn replace_node(&self, old: Option<&Node>, new: Option<&Node>) {
         self.replace_conflicts(old, new);
-        let [old, new] = [old, new].map(|node| node.and_then(served_by).unwrap_or_default());
-        for entry in old.symmetric_difference(&new) {
-            let before = self.addresses(entry.0);
-            let mut served = self.served.lock();
-            let count = served.remove(entry).unwrap_or(0);
+        let [old, new] = [old, new].map(|node| node.and_then(served_endpoints).unwrap_or_default());
+        for entry @ (port, _) in old.symmetric_difference(&new) {
+            let before = self.addresses(*port);
+            let mut ready_node_counts = self.ready_node_counts.lock();
+            let count = ready_node_counts.remove(entry).unwrap_or(0);
             let count = if new.contains(entry) { count + 1 } else { count.saturating_sub(1) };
-            served.extend((count > 0).then(|| (entry.clone(), count)));
-            drop(served);
-            if self.addresses(entry.0) != before {
-                self.changed("port", "", &entry.0.to_string());
+            ready_node_counts.extend((count > 0).then(|| (entry.clone(), count)));
+            drop(ready_node_counts);
+            if self.addresses(*port) != before {
+                self.enqueue_readers("port", "", &port.to_string());
             }
         }
     }
 }
 
-fn conflicts_of(node: &Node) -> BTreeMap<(u16, String), String> {
-    let all: Vec<PortConflict> =
+fn proxy_port_conflicts(node: &Node) -> BTreeMap<(u16, String), String> {
+    let conflicts: Vec<PortConflict> =
         serde_json::from_str(node.metadata.annotation(CONFLICTS_ANNOTATION)).unwrap_or_default();
-    let of_proxy = all.into_iter().filter(|conflict| conflict.namespace.is_none());
-    of_proxy
+    let proxy_conflicts = conflicts.into_iter().filter(|conflict| conflict.namespace.is_none());
+    proxy_conflicts
         .map(|conflict| ((conflict.port, node.metadata.name.clone()), conflict.holder))
         .collect()
 }
 
-fn served_by(node: &Node) -> Option<BTreeSet<(u16, String)>> {
+fn served_endpoints(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let annotation = |name: &str| node.metadata.annotations.get(name).map(String::as_str);
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
     node.condition(condition_type::READY)

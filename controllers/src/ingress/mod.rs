@@ -9,7 +9,6 @@
 //! class, and so withdraws what it has published.
 
 mod annotations;
-mod foreign;
 mod gateways;
 mod holdings;
 mod index;
@@ -24,6 +23,7 @@ mod secret;
 mod shard;
 #[cfg(test)]
 mod tests;
+mod third_party;
 mod view;
 mod watches;
 
@@ -56,9 +56,9 @@ use self::{
     ownership::RELEASE_DELAY,
     plan::Plan,
     secret::Secret,
-    shard::Stored,
+    shard::PublishedShard,
     view::{Caches, GatewayCaches, Problem, View},
-    watches::{Watches, synced},
+    watches::{Watches, wait_for_sync},
 };
 use crate::{
     conditional_write::{delete_options_for_version, write_status},
@@ -78,7 +78,7 @@ pub const CLASSLESS_ANNOTATION: &str = "kontiki.io/serve-classless-ingresses";
 /// How often an unchanged warning is repeated: well within an event's lifetime of an hour.
 const WARNING_INTERVAL: Duration = Duration::from_mins(25);
 /// The most warnings of one object that become events.
-const WARNINGS_MAX: usize = 20;
+const MAX_WARNINGS: usize = 20;
 
 struct Controller {
     context: Arc<Context>,
@@ -86,7 +86,7 @@ struct Controller {
     caches: Caches,
     /// `None` while the caches sync.
     gateway_api: RwLock<Option<Arc<GatewayCaches>>>,
-    shards: Reflector<Stored>,
+    shards: Reflector<PublishedShard>,
     needs_secrets: Notify,
     /// When each current warning was last recorded.
     warnings: Mutex<HashMap<ObjectKey, HashMap<Problem, Instant>>>,
@@ -101,30 +101,30 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     context
         .namespaces
-        .on_change(move |change| namespaces.changed("Namespace", "", &change.key.name));
+        .on_change(move |change| namespaces.enqueue_readers("Namespace", "", &change.key.name));
     context
         .nodes
         .on_change(move |change| nodes.replace_node(change.old.as_deref(), change.new.as_deref()));
     let watches = Watches { client: context.client().clone(), index, cancel: cancel.clone() };
-    let work = Box::pin(work(Arc::clone(context), watches));
+    let work = Box::pin(run_controller(Arc::clone(context), watches));
     Box::pin(async move {
         cancel.run_until_cancelled(work).await;
     })
 }
 
-async fn work(context: Arc<Context>, watches: Watches) {
+async fn run_controller(context: Arc<Context>, watches: Watches) {
     let Watches { client, index, cancel } = &watches;
-    let [of_shards, of_secrets] = [index; 2].map(Arc::clone);
-    let on_shard = move |change: &Change<Stored>| {
-        of_shards.replace_shard(change.old.as_deref(), change.new.as_deref())
+    let [shard_index, secret_index] = [index; 2].map(Arc::clone);
+    let on_shard = move |change: &Change<PublishedShard>| {
+        shard_index.replace_shard(change.old.as_deref(), change.new.as_deref())
     };
     let on_secret = move |change: &Change<Secret>| {
         if let (Some(old), Some(new)) = (&change.old, &change.new) {
-            new.succeed(old);
+            new.inherit_key_pair(old);
         }
-        of_secrets.changed("Secret", &change.key.namespace, &change.key.name);
+        secret_index.enqueue_readers("Secret", &change.key.namespace, &change.key.name);
     };
-    let table = ReflectorOptions {
+    let shard_options = ReflectorOptions {
         namespace: NAMESPACE.into(),
         field_selector: FIELD_SELECTOR.into(),
         ..Default::default()
@@ -136,31 +136,31 @@ async fn work(context: Arc<Context>, watches: Watches) {
     let controller = Arc::new(Controller {
         index: Arc::clone(index),
         caches: Caches {
-            ingresses: watches.objects(Some(INGRESSES)),
-            classes: watches.objects(Some(INGRESS_CLASSES)),
+            ingresses: watches.watch(Some(INGRESSES)),
+            classes: watches.watch(Some(INGRESS_CLASSES)),
             services: Reflector::clone(&context.services),
             namespaces: Reflector::clone(&context.namespaces),
             secrets,
         },
         gateway_api: RwLock::default(),
-        shards: Reflector::start(client.clone(), SECRETS, table, on_shard, cancel.clone()),
+        shards: Reflector::start(client.clone(), SECRETS, shard_options, on_shard, cancel.clone()),
         needs_secrets: Notify::new(),
         warnings: Mutex::default(),
         context,
     });
-    synced(&controller.caches.ingresses, "Ingresses").await;
-    synced(&controller.caches.classes, "IngressClasses").await;
-    synced(&controller.shards, "Secrets").await;
+    wait_for_sync(&controller.caches.ingresses, "Ingresses").await;
+    wait_for_sync(&controller.caches.classes, "IngressClasses").await;
+    wait_for_sync(&controller.shards, "Secrets").await;
     index.queue.add(index::key("IngressClass", "", CLASS));
     index.queue.add(index::key("GatewayClass", "", CLASS));
     let watch_secrets = async {
         controller.needs_secrets.notified().await;
         prepared.start(on_secret, cancel.clone());
-        synced(&controller.caches.secrets, "Secrets").await;
-        index.changed("Secret", "", "");
+        wait_for_sync(&controller.caches.secrets, "Secrets").await;
+        index.enqueue_readers("Secret", "", "");
     };
     let workers = run::controller(&controller, &index.queue, "ingress", cancel.clone(), reconcile);
-    tokio::join!(workers, watch_secrets, watches.gateway_api(&controller.gateway_api));
+    tokio::join!(workers, watch_secrets, watches.watch_gateway_api(&controller.gateway_api));
 }
 
 /// Compiles the view's reader. Returns `None` if the object does not exist.
@@ -178,15 +178,13 @@ fn compile(view: &View<'_>, api: Option<&GatewayCaches>) -> Option<Plan> {
     })
 }
 
-/// Compiles the view's reader and records its holdings. Also returns whether the object exists.
-fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
+/// Compiles the view's reader and records its holdings.
+fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> Plan {
     let _planning = view.index.planning.lock();
-    let compiled = compile(view, api);
-    let exists = compiled.is_some();
-    let mut plan = compiled.unwrap_or_else(|| {
+    let mut plan = compile(view, api).unwrap_or_else(|| {
         let (kind, name) = view.reader.name.split_once('/').unwrap_or_default();
         let namespace = view.reader.namespace.clone();
-        Plan::of_deleted(Source {
+        Plan::for_deleted(Source {
             created: 0,
             namespace,
             name: name.to_owned(),
@@ -198,7 +196,7 @@ fn plan(view: &View<'_>, api: Option<&GatewayCaches>) -> (Plan, bool) {
         plan.shard.listeners.iter().filter_map(|listener| view.port_conflict(listener.port)),
     );
     plan.record_holdings(view);
-    (plan, exists)
+    plan
 }
 
 async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResult {
@@ -215,9 +213,9 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResu
     }
     let resource = built_in
         .or_else(|| api.as_ref()?.resources.iter().copied().find(|resource| resource.kind == kind));
-    let record = shard::digest(&key.to_string());
-    let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record));
-    let (plan, exists) = {
+    let record_key = shard::digest(&key.to_string());
+    let stored = controller.shards.get(NAMESPACE, &records::secret_name(RECORD_KIND, &record_key));
+    let plan = {
         let is_enabled = context.options.ingress;
         let is_published = stored.is_some();
         let view = View {
@@ -241,8 +239,8 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResu
         index.queue.add_after(key.clone(), RELEASE_DELAY);
     }
     match resource {
-        Some(resource) if exists => {
-            controller.apply(&key, resource, plan, &record, stored.as_deref()).await
+        Some(resource) if !plan.is_deleted => {
+            controller.apply(&key, resource, plan, &record_key, stored.as_deref()).await
         }
         _ if kind.ends_with("Class") && name == CLASS => {
             controller.create_class(resource).await.map(|()| None)
@@ -250,7 +248,7 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResu
         _ => {
             index.untrack(&key);
             controller.warnings.lock().remove(&key);
-            controller.publish(&plan, &record, stored.as_deref()).await.map(|()| None)
+            controller.publish(&plan, &record_key, stored.as_deref()).await.map(|()| None)
         }
     }
 }
@@ -279,8 +277,8 @@ impl Controller {
         key: &ObjectKey,
         resource: ResourceKey,
         mut plan: Plan,
-        record: &str,
-        stored: Option<&Stored>,
+        record_key: &str,
+        stored: Option<&PublishedShard>,
     ) -> ReconcileResult {
         let writes = async {
             let status = write_status(
@@ -291,21 +289,21 @@ impl Controller {
                 &plan.status,
             );
             if !plan.is_empty() {
-                self.publish(&plan, record, stored).await?;
+                self.publish(&plan, record_key, stored).await?;
                 return status.await;
             }
             // The shard shows that the status is this controller's, so it is deleted last. A failed
             // write must not keep it.
             match status.await {
                 Err(error) if error.is_conflict() => Err(error),
-                written => self.publish(&plan, record, stored).await.and(written),
+                written => self.publish(&plan, record_key, stored).await.and(written),
             }
         };
         let result = Box::pin(writes).await;
         if let Some(error) =
             result.as_ref().err().filter(|error| !error.is_conflict() && !error.is_already_exists())
         {
-            plan.warnings.insert(("FailedSync", error.to_string()));
+            plan.warnings.insert(Problem::new("FailedSync", error.to_string()));
         }
         self.record_warnings(key, resource, &plan);
         result.map(|()| (!plan.warnings.is_empty()).then_some(WARNING_INTERVAL))
@@ -315,17 +313,17 @@ impl Controller {
     async fn publish(
         &self,
         plan: &Plan,
-        record: &str,
-        stored: Option<&Stored>,
+        record_key: &str,
+        stored: Option<&PublishedShard>,
     ) -> Result<(), Error> {
         let client = self.context.client();
-        let name = records::secret_name(RECORD_KIND, record);
+        let name = records::secret_name(RECORD_KIND, record_key);
         if !plan.has_shard() {
             let Some(stored) = stored else { return Ok(()) };
             let options = delete_options_for_version(&stored.uid, &stored.resource_version);
             return ignore_not_found(client.delete(SECRETS, NAMESPACE, &name, &options).await);
         }
-        let encoded = records::encode(RECORD_KIND, record, &plan.shard);
+        let encoded = records::encode(RECORD_KIND, record_key, &plan.shard);
         let mut secret = encoded
             .map_err(|error| Error::Encode { path: name.clone(), message: error.to_string() })?;
         match stored {
@@ -347,19 +345,21 @@ impl Controller {
             uid: plan.metadata.uid.clone(),
             ..ObjectReference::default()
         };
-        let mut all = self.warnings.lock();
-        let earlier = all.remove(key).unwrap_or_default();
-        for warning in plan.warnings.iter().take(WARNINGS_MAX) {
-            let recent = earlier.get(warning).copied().filter(|at| at.elapsed() < WARNING_INTERVAL);
+        let mut by_object = self.warnings.lock();
+        let previous = by_object.remove(key).unwrap_or_default();
+        for warning in plan.warnings.iter().take(MAX_WARNINGS) {
+            let recent =
+                previous.get(warning).copied().filter(|at| at.elapsed() < WARNING_INTERVAL);
             if recent.is_none() {
                 self.context.recorder.by("ingress-controller").event(
                     &object,
                     EventType::Warning,
-                    warning.0,
-                    &warning.1,
+                    warning.reason,
+                    &warning.message,
                 );
             }
-            all.entry(key.clone())
+            by_object
+                .entry(key.clone())
                 .or_default()
                 .insert(warning.clone(), recent.unwrap_or_else(Instant::now));
         }

@@ -7,7 +7,7 @@ use kontiki_routes::Source;
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::Value;
 
-use crate::model::{Labels, Meta, Selector};
+use crate::model::{Labels, Meta, Selector, open_enum, or_default};
 
 pub const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 
@@ -26,6 +26,58 @@ pub fn source(kind: &str, meta: &Meta) -> Source {
         namespace: meta.namespace.clone(),
         name: meta.name.clone(),
         kind: kind.to_owned(),
+    }
+}
+
+open_enum! {
+    /// The path type of an Ingress.
+    PathType { Exact, Prefix, ImplementationSpecific }
+}
+
+open_enum! {
+    #[allow(clippy::upper_case_acronyms)]
+    ListenerProtocol { HTTP, HTTPS }
+}
+
+open_enum! {
+    /// The namespaces from which routes or ListenerSets may attach to a Gateway.
+    FromNamespaces { All, Same, Selector, None }
+}
+
+open_enum! {
+    /// How a route matches a path, a header, a query parameter or a gRPC method.
+    MatchType { Exact, PathPrefix, RegularExpression }
+}
+
+open_enum! {
+    /// The supported filters of a route.
+    FilterType { RequestHeaderModifier, ResponseHeaderModifier, URLRewrite, RequestRedirect }
+}
+
+/// The `method` of an HTTPRoute's or a GRPCRoute's match.
+#[derive(Deserialize)]
+#[serde(untagged)]
+pub enum MethodMatch {
+    Http(String),
+    Grpc(GrpcMethodMatch),
+}
+
+/// A borrowed view of an entry of a route's `parentRefs`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ParentRef<'a> {
+    pub group: &'a str,
+    pub kind: &'a str,
+    pub namespace: Option<&'a str>,
+    pub name: Option<&'a str>,
+    pub section_name: Option<&'a str>,
+    pub port: Option<u64>,
+}
+
+impl<'a> ParentRef<'a> {
+    /// A malformed entry refers to no Gateway.
+    pub fn decode(entry: &'a Value) -> Self {
+        Self::deserialize(entry).unwrap_or_default()
     }
 }
 
@@ -57,7 +109,7 @@ projections! {
     IngressTls { hosts: Vec<String>, secret_name: String }
     IngressRule { host: String, http: IngressPaths }
     IngressPaths { paths: Vec<IngressPath> }
-    IngressPath { path: String, path_type: String, backend: IngressBackend }
+    IngressPath { path: String, path_type: PathType, backend: IngressBackend }
     IngressBackend { service: Option<IngressService> }
     IngressService { name: String, port: Port }
     Port { name: String, number: u16 }
@@ -65,15 +117,32 @@ projections! {
     Gateway {
         gateway_class_name: String,
         listeners: Vec<Listener>,
-        addresses: Vec<Value>,
-        infrastructure: Value,
-        allowed_listeners: Value,
+        addresses: Vec<GatewayAddress>,
+        #[serde(deserialize_with = "or_default")]
+        infrastructure: GatewayInfrastructure,
+        #[serde(deserialize_with = "or_default")]
+        allowed_listeners: AllowedListeners,
         tls: BTreeMap<String, IgnoredAny>,
     }
-    Listener { name: String, hostname: String, port: u16, protocol: String, tls: ListenerTls, allowed_routes: AllowedRoutes }
-    ListenerTls { certificate_refs: Vec<Reference>, options: Labels, frontend_validation: Option<IgnoredAny> }
+    GatewayAddress { value: Option<String> }
+    GatewayInfrastructure { parameters_ref: Option<BTreeMap<String, IgnoredAny>> }
+    AllowedListeners { namespaces: ListenerNamespaces }
+    ListenerNamespaces { from: Option<FromNamespaces> }
+    Listener {
+        name: String,
+        hostname: String,
+        port: u16,
+        protocol: ListenerProtocol,
+        tls: ListenerTls,
+        allowed_routes: AllowedRoutes,
+    }
+    ListenerTls {
+        certificate_refs: Vec<Reference>,
+        options: Labels,
+        frontend_validation: Option<IgnoredAny>,
+    }
     AllowedRoutes { namespaces: AllowedNamespaces, kinds: Vec<Reference> }
-    AllowedNamespaces { from: String, selector: Option<Selector> }
+    AllowedNamespaces { from: FromNamespaces, selector: Option<Selector> }
 
     /// An HTTPRoute or a GRPCRoute. The status repeats `parent_refs` as they are.
     Route { parent_refs: Vec<Value>, hostnames: Vec<String>, rules: Vec<Rule> }
@@ -85,21 +154,42 @@ projections! {
         #[serde(flatten)]
         other: BTreeMap<String, IgnoredAny>,
     }
-    /// `method` is a string in an HTTPRoute and an object in a GRPCRoute.
-    Match { path: Option<Pair>, method: Value, headers: Vec<Pair>, query_params: Vec<Pair> }
-    Pair { r#type: String, name: String, value: String }
+    Match {
+        path: Option<ValueMatch>,
+        #[serde(deserialize_with = "or_default")]
+        method: Option<MethodMatch>,
+        headers: Vec<ValueMatch>,
+        query_params: Vec<ValueMatch>,
+    }
+    /// A match of a header, a query parameter or, without a name, the path.
+    ValueMatch { r#type: MatchType, name: String, value: String }
+    GrpcMethodMatch {
+        #[serde(deserialize_with = "or_default")]
+        r#type: MatchType,
+        #[serde(deserialize_with = "or_default")]
+        service: String,
+        #[serde(deserialize_with = "or_default")]
+        method: String,
+    }
     Filter {
-        r#type: String,
+        r#type: FilterType,
         #[serde(rename = "requestHeaderModifier", alias = "responseHeaderModifier")]
         headers: HeaderModifier,
         #[serde(rename = "requestRedirect", alias = "urlRewrite")]
         url: UrlModifier,
     }
-    HeaderModifier { set: Vec<Pair>, add: Vec<Pair>, remove: Vec<String> }
-    UrlModifier { scheme: Option<String>, hostname: Option<String>, port: Option<u16>, path: PathModifier, status_code: u16 }
+    HeaderModifier { set: Vec<Header>, add: Vec<Header>, remove: Vec<String> }
+    Header { name: String, value: String }
+    UrlModifier {
+        scheme: Option<String>,
+        hostname: Option<String>,
+        port: Option<u16>,
+        path: PathModifier,
+        status_code: u16,
+    }
     PathModifier { replace_full_path: Option<String>, replace_prefix_match: Option<String> }
 
-    Grant { from: Vec<Reference>, to: Vec<Reference> }
+    ReferenceGrant { from: Vec<Reference>, to: Vec<Reference> }
     /// The union of Gateway API's references to backends, certificates and kinds.
     Reference {
         group: String,

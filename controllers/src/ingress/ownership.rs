@@ -12,7 +12,7 @@ use kontiki_client::reflector::ObjectKey;
 use kontiki_routes::{Claim, HTTP_PORT, HTTPS_PORT, Holding, Host, Role, Source};
 
 use super::{
-    holdings::{Holder, Holders, Stage, is_common},
+    holdings::{Holder, Holders, Stage, is_shared_by_all},
     index::key,
     patterns::{self, covering, covers, display},
     plan::{Plan, describe},
@@ -37,7 +37,7 @@ pub struct Attachment<'a> {
 }
 
 /// Equal for the claims that exclude each other.
-pub fn name_of(claim: &Claim) -> String {
+pub fn claim_name(claim: &Claim) -> String {
     match claim {
         Claim::Host(host) => display(host),
         Claim::WildcardCertificate(domain) => format!("*.{domain}"),
@@ -47,8 +47,8 @@ pub fn name_of(claim: &Claim) -> String {
     }
 }
 
-/// The claims that have the same [name](name_of).
-fn rivals(claim: &Claim) -> Vec<Claim> {
+/// The claims that have the same [name](claim_name).
+fn conflicting_claims(claim: &Claim) -> Vec<Claim> {
     match claim {
         Claim::Host(Host::OneLabel(domain) | Host::Subdomains(domain))
         | Claim::WildcardCertificate(domain) => vec![
@@ -60,11 +60,11 @@ fn rivals(claim: &Claim) -> Vec<Claim> {
     }
 }
 
-/// Whether `held` includes everything that its rival `wanted` does.
-fn includes(held: &Claim, wanted: &Claim) -> bool {
-    held == wanted
+/// Whether `held` includes everything that the conflicting claim `requested` does.
+fn includes(held: &Claim, requested: &Claim) -> bool {
+    held == requested
         || matches!(held, Claim::Host(Host::Subdomains(_)))
-        || matches!(wanted, Claim::WildcardCertificate(_))
+        || matches!(requested, Claim::WildcardCertificate(_))
 }
 
 fn host_of(claim: &Claim) -> Option<Host> {
@@ -76,7 +76,7 @@ fn host_of(claim: &Claim) -> Option<Host> {
 }
 
 /// The shorter wildcards that match a claim's names, the longest first.
-fn enclosing(claim: &Claim) -> Vec<Host> {
+fn enclosing_wildcards(claim: &Claim) -> Vec<Host> {
     let Some(host) = host_of(claim) else { return Vec::new() };
     let mut wildcards = covering(&host);
     wildcards.retain(|other| *other != Host::Any && other.precedence() > host.precedence());
@@ -91,32 +91,32 @@ fn is_named_by(claim: &Claim, pattern: &str) -> bool {
             pattern.strip_prefix(':').is_some_and(|number| number.parse() == Ok(*port))
         }
         (_, Some(host)) => {
-            !pattern.is_empty() && covers(&patterns::host(pattern, Host::Subdomains), &host)
+            !pattern.is_empty() && covers(&patterns::parse_host(pattern, Host::Subdomains), &host)
         }
         (_, None) => pattern == "*",
     }
 }
 
-fn refusal(claim: &Claim, holder: &Holder) -> Problem {
+fn conflict_problem(claim: &Claim, holder: &Holder) -> Problem {
     let reason =
         if matches!(claim, Claim::Port(_)) { "PortUnavailable" } else { "HostnameConflict" };
     let message = format!(
         "{} is not served: {} belongs to {}, whose annotation {SHARE_ANNOTATION} can share it",
-        name_of(claim),
-        name_of(&holder.holding.claim),
+        claim_name(claim),
+        claim_name(&holder.holding.claim),
         describe(&holder.source),
     );
-    (reason, message)
+    Problem { reason, message }
 }
 
 impl View<'_> {
     fn holders(&self, claim: &Claim) -> Vec<Arc<Holder>> {
-        self.track("holders", "", &name_of(claim));
+        self.track("holders", "", &claim_name(claim));
         self.index.holders(claim)
     }
 
     /// The namespaces that an administrator allows to use the claim.
-    fn administrator_consent(&self, claim: &Claim) -> BTreeSet<String> {
+    fn admin_allowed_namespaces(&self, claim: &Claim) -> BTreeSet<String> {
         let Some(system) = self.get(&self.caches.namespaces, "Namespace", "", records::NAMESPACE)
         else {
             return BTreeSet::new();
@@ -133,38 +133,42 @@ impl View<'_> {
     }
 
     /// The reader's role if it may use the claim.
-    fn decide(&self, claim: &Claim, attachment: Option<&Attachment<'_>>) -> Result<Role, Problem> {
-        if is_common(claim) {
+    fn resolve_role(
+        &self,
+        claim: &Claim,
+        attachment: Option<&Attachment<'_>>,
+    ) -> Result<Role, Problem> {
+        if is_shared_by_all(claim) {
             return Ok(Role::Owner);
         }
         let namespace = self.reader.namespace.as_str();
-        let allowed = self.administrator_consent(claim);
+        let allowed = self.admin_allowed_namespaces(claim);
         let consents = |holder: &&Arc<Holder>| {
             let is_attached = attachment.is_some_and(|listener| {
                 listener.namespace == holder.source.namespace
-                    && name_of(&listener.claim) == name_of(&holder.holding.claim)
+                    && claim_name(&listener.claim) == claim_name(&holder.holding.claim)
             });
             is_attached
                 || holder.holding.is_shared_with(namespace)
                 || allowed.contains(namespace)
                 || allowed.contains("*")
         };
-        let all = rivals(claim).into_iter().flat_map(|rival| self.holders(&rival));
-        let (mut own, foreign): (Vec<_>, Vec<_>) =
-            all.partition(|holder| holder.source.namespace == namespace);
-        own.retain(|holder| includes(&holder.holding.claim, claim));
+        let holders = conflicting_claims(claim).into_iter().flat_map(|rival| self.holders(&rival));
+        let (mut own_holders, foreign_holders): (Vec<_>, Vec<_>) =
+            holders.partition(|holder| holder.source.namespace == namespace);
+        own_holders.retain(|holder| includes(&holder.holding.claim, claim));
         let owners: Vec<_> =
-            foreign.iter().filter(|holder| holder.holding.role.is_owning()).collect();
+            foreign_holders.iter().filter(|holder| holder.holding.role.is_owning()).collect();
         let is_owner = |holder: &Arc<Holder>| match &holder.holding.role {
             Role::Owner => true,
             Role::Guest { of } => owners.iter().all(|owner| owner.source.namespace != *of),
             Role::Delegate | Role::Dependent => false,
         };
-        if own.iter().any(is_owner) {
+        if own_holders.iter().any(is_owner) {
             return Ok(Role::Owner);
         }
-        own.retain(|holder| holder.holding.role == Role::Delegate);
-        if own.is_empty() {
+        own_holders.retain(|holder| holder.holding.role == Role::Delegate);
+        if own_holders.is_empty() {
             if let Some(owner) = owners.iter().copied().find(consents) {
                 let is_delegate = owner.holding.role == Role::Delegate;
                 return Ok(if is_delegate {
@@ -174,10 +178,11 @@ impl View<'_> {
                 });
             }
             // Without an owner, a guest is about to become one.
-            let guest =
-                foreign.iter().find(|holder| matches!(holder.holding.role, Role::Guest { .. }));
+            let guest = foreign_holders
+                .iter()
+                .find(|holder| matches!(holder.holding.role, Role::Guest { .. }));
             if let Some(holder) = owners.first().copied().or(guest) {
-                return Err(refusal(claim, holder));
+                return Err(conflict_problem(claim, holder));
             }
         }
         if let Claim::Port(port) = claim {
@@ -193,14 +198,15 @@ impl View<'_> {
         }
         // An ACME solver's Ingress, for example, joins the route through which its namespace has
         // the name.
-        let has_sibling = own.iter().any(|holder| object_key(&holder.source) != *self.reader);
-        if has_sibling { Ok(Role::Dependent) } else { Err(refusal(claim, wildcard)) }
+        let has_sibling =
+            own_holders.iter().any(|holder| object_key(&holder.source) != *self.reader);
+        if has_sibling { Ok(Role::Dependent) } else { Err(conflict_problem(claim, wildcard)) }
     }
 
     /// The owners of the longest wildcard that encloses the claim.
     fn wildcard_owners(&self, claim: &Claim) -> Vec<Arc<Holder>> {
-        let wildcards = enclosing(claim);
-        for level in wildcards.chunk_by(|one, other| one.precedence() == other.precedence()) {
+        let wildcards = enclosing_wildcards(claim);
+        for level in wildcards.chunk_by(|first, other| first.precedence() == other.precedence()) {
             let mut owners: Vec<_> =
                 level.iter().flat_map(|host| self.holders(&Claim::Host(host.clone()))).collect();
             owners.retain(|holder| holder.holding.role.is_owning());
@@ -215,13 +221,18 @@ impl View<'_> {
     fn check_node_port(&self, port: u16) -> Result<(), Problem> {
         self.track("nodePort", "", &port.to_string());
         let services = self.caches.services.list();
-        let user = services.iter().find(|one| {
-            one.spec.ports.iter().any(|own| own.node_port == port && own.protocol == "TCP")
+        let service_with_port = services.iter().find(|service| {
+            service.spec.ports.iter().any(|service_port| {
+                service_port.node_port == port && service_port.protocol == "TCP"
+            })
         });
-        user.map_or(Ok(()), |user| {
-            Err((
+        service_with_port.map_or(Ok(()), |service_with_port| {
+            Err(Problem::new(
                 "PortUnavailable",
-                format!("port {port} is a node port of Service {}", user.metadata.key()),
+                format!(
+                    "port {port} is a node port of Service {}",
+                    service_with_port.metadata.key()
+                ),
             ))
         })
     }
@@ -230,12 +241,12 @@ impl View<'_> {
     pub fn is_held_by(&self, source: &Source, claims: &[Claim]) -> bool {
         let object = object_key(source);
         self.track("holdings", &object.namespace, &object.name);
-        claims.iter().all(|claim| self.index.held(&object, claim).is_some())
+        claims.iter().all(|claim| self.index.holding_of(&object, claim).is_some())
     }
 
     /// Whether the data plane applies the namespace's less specific certificates to a host that the
     /// reader serves.
-    pub fn admits(&self, host: &Host, namespace: &str) -> bool {
+    pub fn allows_certificates_of(&self, host: &Host, namespace: &str) -> bool {
         let holders = self.holders(&Claim::Host(host.clone()));
         holders
             .iter()
@@ -245,11 +256,13 @@ impl View<'_> {
     /// The [`Holding::fallbacks`] of the reader for a claim. They are determined once, when an
     /// inferred holding is recorded.
     fn fallbacks(&self, claim: &Claim) -> BTreeSet<String> {
-        let Some(previous) = self.index.held(self.reader, claim) else { return BTreeSet::new() };
+        let Some(previous) = self.index.holding_of(self.reader, claim) else {
+            return BTreeSet::new();
+        };
         if previous.inferred_from.is_none() || !matches!(claim, Claim::Host(_)) {
             return previous.holding.fallbacks.clone();
         }
-        let wider = enclosing(claim)
+        let wider = enclosing_wildcards(claim)
             .into_iter()
             .map(Claim::Host)
             .chain([HTTP_PORT, HTTPS_PORT].map(Claim::CatchAll));
@@ -274,8 +287,8 @@ impl Plan {
     ) -> Result<(), Problem> {
         let mut roles = Vec::new();
         for claim in claims.iter().filter(|claim| !self.holdings.contains_key(claim)) {
-            let decision = view.decide(claim, attachment);
-            self.refused.extend(decision.is_err().then(|| claim.clone()));
+            let decision = view.resolve_role(claim, attachment);
+            self.denied_claims.extend(decision.is_err().then(|| claim.clone()));
             roles.push((claim, decision?));
         }
         for (claim, role) in roles {
@@ -297,9 +310,15 @@ impl Plan {
 
     /// Keeps a claim that the object owns and names, but cannot serve at present, as while its
     /// certificate is missing.
-    pub fn keep(&mut self, view: &View<'_>, claim: &Claim, attachment: Option<&Attachment<'_>>) {
-        let Some(previous) = view.index.held(view.reader, claim) else { return };
-        let has_consent = || view.decide(claim, attachment).is_ok_and(|role| role.is_owning());
+    pub fn keep_if_owned(
+        &mut self,
+        view: &View<'_>,
+        claim: &Claim,
+        attachment: Option<&Attachment<'_>>,
+    ) {
+        let Some(previous) = view.index.holding_of(view.reader, claim) else { return };
+        let has_consent =
+            || view.resolve_role(claim, attachment).is_ok_and(|role| role.is_owning());
         if previous.holding.role == Role::Owner || has_consent() {
             self.retain(view, &previous.holding);
         }
@@ -308,7 +327,7 @@ impl Plan {
     fn retain(&mut self, view: &View<'_>, previous: &Holding) {
         if previous.role.is_owning()
             && !self.holdings.contains_key(&previous.claim)
-            && !self.refused.contains(&previous.claim)
+            && !self.denied_claims.contains(&previous.claim)
         {
             self.hold(view, &previous.claim, previous.role.clone());
         }
@@ -321,8 +340,8 @@ impl Plan {
             shared_with: BTreeSet::new(),
             fallbacks: view.fallbacks(claim),
         };
-        if !is_common(claim) {
-            holding.shared_with = view.administrator_consent(claim);
+        if !is_shared_by_all(claim) {
+            holding.shared_with = view.admin_allowed_namespaces(claim);
             holding.shared_with.extend(self.shared_with.iter().cloned());
         }
         self.count_bytes(&holding);
@@ -335,7 +354,7 @@ impl Plan {
         let previous = view.index.held_by(view.reader);
         if self.is_oversized {
             self.holdings.clear();
-            previous.keys().for_each(|claim| self.keep(view, claim, None));
+            previous.keys().for_each(|claim| self.keep_if_owned(view, claim, None));
         }
         let unnamed =
             previous.keys().filter(|claim| !self.holdings.contains_key(claim)).cloned().collect();

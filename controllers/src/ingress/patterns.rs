@@ -3,7 +3,7 @@
 use kontiki_routes::{Host, Path, REGEX_SIZE_LIMIT};
 
 /// Parses a host name. `wildcard` is the API's meaning of `*.`.
-pub fn host(name: &str, wildcard: fn(String) -> Host) -> Host {
+pub fn parse_host(name: &str, wildcard: fn(String) -> Host) -> Host {
     // Gateway API's names are validated only by its CRDs, if at all.
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     match name.strip_prefix("*.") {
@@ -38,8 +38,12 @@ pub fn covering(host: &Host) -> Vec<Host> {
         .collect()
 }
 
-pub fn intersection(one: &Host, other: &Host) -> Option<Host> {
-    if covers(one, other) { Some(other.clone()) } else { covers(other, one).then(|| one.clone()) }
+pub fn intersection(first: &Host, second: &Host) -> Option<Host> {
+    if covers(first, second) {
+        Some(second.clone())
+    } else {
+        covers(second, first).then(|| first.clone())
+    }
 }
 
 pub fn prefix(path: &str) -> Path {
@@ -47,21 +51,29 @@ pub fn prefix(path: &str) -> Path {
     Path::Prefix(if trimmed.is_empty() { "/" } else { trimmed }.to_owned())
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("regular expression {expression:?}: {cause}")]
+pub struct InvalidRegex {
+    expression: String,
+    /// The last line of the `regex` crate's error.
+    cause: String,
+}
+
 /// Validates a user's regular expression, and puts it between `before` and `after`.
-pub fn regex(before: &str, expression: &str, after: &str) -> Result<Path, String> {
+pub fn regex(before: &str, expression: &str, after: &str) -> Result<Path, InvalidRegex> {
     let pattern = format!("{before}(?:{expression}){after}");
     match regex::RegexBuilder::new(&pattern).size_limit(REGEX_SIZE_LIMIT).build() {
         Ok(_) => Ok(Path::Regex { pattern, length: expression.len() }),
-        Err(error) => Err(format!(
-            "regular expression {expression:?}: {}",
-            error.to_string().lines().last().unwrap_or_default()
-        )),
+        Err(error) => Err(InvalidRegex {
+            expression: expression.to_owned(),
+            cause: error.to_string().lines().last().unwrap_or_default().to_owned(),
+        }),
     }
 }
 
 /// Stands in for an invalid regular expression: matches the paths that begin with its leading plain
 /// characters.
-pub fn literal_start(expression: &str) -> Path {
+pub fn literal_prefix(expression: &str) -> Path {
     let start: String = expression
         .chars()
         .take_while(|c| c.is_ascii_alphanumeric() || "/-_".contains(*c))

@@ -10,13 +10,13 @@ use super::{
     objects::{Object, source},
     ownership::SHARE_ANNOTATION,
     patterns::display,
-    shard::{certificate_claim, match_claim, name_claim},
+    shard::{certificate_key, match_key, server_name_key},
     view::{Problem, View},
 };
 use crate::model::{Meta, truncate_to_seconds};
 
 /// Leaves room for the rest of the shard within a Secret's limit of 1 MiB.
-const BYTES_MAX: usize = 1_000_000;
+const MAX_SHARD_BYTES: usize = 1_000_000;
 
 #[derive(Default)]
 pub struct Plan {
@@ -28,12 +28,14 @@ pub struct Plan {
     pub warnings: BTreeSet<Problem>,
     pub holdings: BTreeMap<Claim, Holding>,
     /// The claims that belong to other namespaces.
-    pub refused: BTreeSet<Claim>,
+    pub denied_claims: BTreeSet<Claim>,
     /// The namespaces in the object's [`SHARE_ANNOTATION`].
     pub shared_with: Vec<String>,
     /// Whether a holding ends after the release delay.
     pub is_releasing: bool,
     pub is_oversized: bool,
+    /// Whether the object does not exist.
+    pub is_deleted: bool,
     bytes: usize,
 }
 
@@ -50,8 +52,8 @@ impl Plan {
     }
 
     /// The plan of an object that does not exist.
-    pub fn of_deleted(source: Source) -> Self {
-        Self { shard: Shard { source, ..Shard::default() }, ..Self::default() }
+    pub fn for_deleted(source: Source) -> Self {
+        Self { shard: Shard { source, ..Shard::default() }, is_deleted: true, ..Self::default() }
     }
 
     /// Whether the shard must be stored: it serves or holds something.
@@ -65,7 +67,7 @@ impl Plan {
     }
 
     /// Turns an error into a warning.
-    pub fn check<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
+    pub fn ok_or_warn<T>(&mut self, result: Result<T, Problem>) -> Option<T> {
         result.map_err(|problem| self.warnings.insert(problem)).ok()
     }
 
@@ -76,12 +78,12 @@ impl Plan {
     /// Fails and empties the shard if it becomes too large.
     pub fn reserve(&mut self, item: &impl Serialize) -> Result<(), Problem> {
         self.count_bytes(item);
-        if self.bytes <= BYTES_MAX {
+        if self.bytes <= MAX_SHARD_BYTES {
             return Ok(());
         }
         self.is_oversized = true;
         self.shard = Shard { source: self.shard.source.clone(), ..Shard::default() };
-        Err((
+        Err(Problem::new(
             "TooLarge",
             "not served: its routes and certificates exceed 1 MB; split it into several objects"
                 .to_owned(),
@@ -92,7 +94,7 @@ impl Plan {
     /// caller has acquired its host.
     pub fn add_route(&mut self, view: &View<'_>, route: Route) -> Result<(), Problem> {
         self.reserve(&route)?;
-        let winner = view.winner(&match_claim(&route), &self.shard.source);
+        let winner = view.winner(&match_key(&route), &self.shard.source);
         if winner != self.shard.source && !route.is_boundary() {
             let path = match &route.path {
                 Path::Exact(path) | Path::Prefix(path) | Path::Regex { pattern: path, .. } => {
@@ -100,7 +102,7 @@ impl Plan {
                 }
                 Path::Fallback => " (default backend)",
             };
-            self.warnings.insert((
+            self.warnings.insert(Problem::new(
                 "Conflict",
                 format!("{} serves {}{path}", describe(&winner), display(&route.host)),
             ));
@@ -122,16 +124,17 @@ impl Plan {
     ) -> Result<(), Problem> {
         self.reserve(&certificate)?;
         for host in std::mem::take(&mut certificate.hosts) {
-            let winner = view.winner(&name_claim(certificate.port, &host), &self.shard.source);
+            let winner = view.winner(&server_name_key(certificate.port, &host), &self.shard.source);
             if winner != self.shard.source
-                && view.holder(&certificate_claim(&certificate, &host)).as_ref() != Some(&winner)
+                && view.oldest_publisher(&certificate_key(&certificate, &host)).as_ref()
+                    != Some(&winner)
             {
                 let message = format!(
                     "{} provides the certificate for {}",
                     describe(&winner),
                     display(&host)
                 );
-                self.warnings.insert(("Conflict", message));
+                self.warnings.insert(Problem::new("Conflict", message));
             }
             if winner <= self.shard.source {
                 self.add_route(view, Route::boundary(certificate.port, host.clone()))?;
@@ -149,45 +152,55 @@ impl Plan {
         &self,
         view: &View<'_>,
         old: &Value,
-        wanted: &[(&str, bool, Option<&Problem>)],
+        desired: &[DesiredCondition<'_>],
     ) -> Vec<Value> {
         let old = || old["conditions"].as_array().into_iter().flatten();
-        let own = wanted.iter().map(|&(kind, is_true, problem)| {
+        let conditions = desired.iter().map(|&DesiredCondition { kind, is_true, problem }| {
             let status = if is_true { "True" } else { "False" };
-            let same = old().find(|old| old["type"] == kind && old["status"] == status);
-            let since = same.map_or_else(
+            let unchanged = old().find(|old| old["type"] == kind && old["status"] == status);
+            let transition_time = unchanged.map_or_else(
                 || json!(truncate_to_seconds(view.now)),
                 |old| old["lastTransitionTime"].clone(),
             );
             let (reason, message) =
-                problem.map_or((kind, ""), |(reason, message)| (*reason, message.as_str()));
+                problem.map_or((kind, ""), |problem| (problem.reason, problem.message.as_str()));
             json!({
-                "type": kind, "status": status, "reason": reason, "message": message,
-                "observedGeneration": self.metadata.generation, "lastTransitionTime": since,
+                "type": kind,
+                "status": status,
+                "reason": reason,
+                "message": message,
+                "observedGeneration": self.metadata.generation,
+                "lastTransitionTime": transition_time,
             })
         });
-        own.chain(
-            old()
-                .filter(|old| old["type"].as_str().is_some_and(|kind| kind.contains('/')))
-                .cloned(),
-        )
-        .collect()
+        conditions
+            .chain(
+                old()
+                    .filter(|old| old["type"].as_str().is_some_and(|kind| kind.contains('/')))
+                    .cloned(),
+            )
+            .collect()
     }
 }
 
+/// A Gateway API condition, without its transition time.
+pub struct DesiredCondition<'a> {
+    /// The condition's type, which is also its reason if there is no problem.
+    pub kind: &'a str,
+    pub is_true: bool,
+    pub problem: Option<&'a Problem>,
+}
+
 /// A condition that is true unless there is a problem.
-pub fn unless<'a>(
-    kind: &'a str,
-    problem: Option<&'a Problem>,
-) -> (&'a str, bool, Option<&'a Problem>) {
-    (kind, problem.is_none(), problem)
+pub fn true_unless<'a>(kind: &'a str, problem: Option<&'a Problem>) -> DesiredCondition<'a> {
+    DesiredCondition { kind, is_true: problem.is_none(), problem }
 }
 
 pub fn describe(source: &Source) -> String {
     format!("{} {}/{}", source.kind, source.namespace, source.name)
 }
 
-pub fn foreign_certificate(host: &Host, owner: &Source) -> String {
+pub fn foreign_certificate_message(host: &Host, owner: &Source) -> String {
     format!(
         "{} is not served over HTTPS: its certificate belongs to {}, in another namespace",
         display(host),

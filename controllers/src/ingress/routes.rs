@@ -7,13 +7,14 @@ use kontiki_routes::{self as table, Action, Claim, Host};
 use serde_json::{Value, json};
 
 use super::{
-    CONTROLLER, foreign,
+    CONTROLLER,
     gateways::{ListenerState, attach, parent_gateway},
     objects::{Gateway, Listener, Object, Route, source},
     ownership::Attachment,
     patterns::{self, covers},
-    plan::{Plan, foreign_certificate, unless},
+    plan::{DesiredCondition, Plan, foreign_certificate_message, true_unless},
     rules::Rules,
+    third_party,
     view::{GatewayCaches, Problem, View},
 };
 
@@ -35,23 +36,25 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
             continue;
         }
         let attached = attach(view, &gateway, kind, route, parent);
-        let mut refusals = Vec::new();
+        let mut claim_errors = Vec::new();
         for (listener, host) in attached.iter().flatten() {
             let claim = Claim::of_route(listener.port, host);
             let attachment =
                 Attachment { namespace, claim: Claim::of_route(listener.port, &listener.host()) };
-            if plan.check(serves(view, api, &gateway, listener, host)) != Some(true) {
-                plan.keep(view, &claim, Some(&attachment));
+            if plan.ok_or_warn(listener_serves_host(view, api, &gateway, listener, host))
+                != Some(true)
+            {
+                plan.keep_if_owned(view, &claim, Some(&attachment));
                 continue;
             }
             match plan.acquire(view, &[claim], Some(&attachment)) {
                 Ok(()) => targets.extend([(listener.port, host.clone())]),
-                Err(problem) => refusals.push(problem),
+                Err(problem) => claim_errors.push(problem),
             }
         }
-        plan.warnings.extend(refusals.iter().cloned());
+        plan.warnings.extend(claim_errors.iter().cloned());
         let rejection = match attached {
-            Ok(attached) if refusals.len() == attached.len() => refusals.pop(),
+            Ok(attached) if claim_errors.len() == attached.len() => claim_errors.pop(),
             attached => attached.err(),
         };
         parents.push((parent, rejection));
@@ -62,11 +65,11 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
         &plan.shard.source,
         if parents.is_empty() { &[] } else { route.spec.rules.as_slice() },
     );
-    if let Some((reason, cause)) =
-        foreign::restriction(&route.metadata.annotations).filter(|_| !parents.is_empty())
+    if let Some(Problem { reason, message: cause }) =
+        third_party::restriction(&route.metadata.annotations).filter(|_| !parents.is_empty())
     {
         rules.routes.iter_mut().for_each(|rule| rule.action = Action::Respond(403));
-        plan.warnings.insert((reason, format!("{cause}; all requests get 403")));
+        plan.warnings.insert(Problem::new(reason, format!("{cause}; all requests get 403")));
     }
     let added = targets.iter().try_for_each(|(port, host)| {
         rules.routes.iter().try_for_each(|rule| {
@@ -85,14 +88,20 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
     });
     for (parent, unattached) in parents {
         let rejection = unattached.as_ref().or(rejection.as_ref());
-        let mut wanted =
-            vec![unless("Accepted", rejection), unless("ResolvedRefs", rules.unresolved.as_ref())];
+        let mut desired = vec![
+            true_unless("Accepted", rejection),
+            true_unless("ResolvedRefs", rules.unresolved.as_ref()),
+        ];
         if rejection.is_none() && rules.unsupported.is_some() {
-            wanted.push(("PartiallyInvalid", true, rules.unsupported.as_ref()));
+            desired.push(DesiredCondition {
+                kind: "PartiallyInvalid",
+                is_true: true,
+                problem: rules.unsupported.as_ref(),
+            });
         }
-        plan.warnings.extend(wanted.iter().filter_map(|(_, _, problem)| problem.cloned()));
+        plan.warnings.extend(desired.iter().filter_map(|condition| condition.problem.cloned()));
         let entry = |old: &Value| {
-            let conditions = plan.conditions(view, old, &wanted);
+            let conditions = plan.conditions(view, old, &desired);
             json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": conditions})
         };
         match statuses
@@ -110,20 +119,24 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
 /// A route keeps the hosts that it owns while its Gateway is missing, because another namespace may
 /// control the Gateway.
 fn keep_named_hosts(view: &View<'_>, plan: &mut Plan, route: &Object<Route>) {
-    let names: Vec<_> =
-        route.spec.hostnames.iter().map(|name| patterns::host(name, Host::Subdomains)).collect();
+    let names: Vec<_> = route
+        .spec
+        .hostnames
+        .iter()
+        .map(|name| patterns::parse_host(name, Host::Subdomains))
+        .collect();
     for claim in view.index.held_by(view.reader).into_keys() {
         let is_named = names.is_empty()
             || matches!(&claim, Claim::Host(host) if names.iter().any(|name| covers(name, host)));
         if is_named {
-            plan.keep(view, &claim, None);
+            plan.keep_if_owned(view, &claim, None);
         }
     }
 }
 
 /// Whether requests for `host` reach this listener: it is served, the most specific one, and
 /// presents its namespace's certificate.
-fn serves(
+fn listener_serves_host(
     view: &View<'_>,
     api: &GatewayCaches,
     gateway: &Object<Gateway>,
@@ -135,22 +148,22 @@ fn serves(
         .listeners
         .iter()
         .filter(|other| other.port == listener.port && covers(&other.host(), host));
-    let is_hidden =
+    let is_shadowed =
         matching.map(|other| other.host().precedence()).min() < Some(listener.host().precedence());
-    if is_hidden || ListenerState::of(view, api, gateway, listener).problem().is_some() {
+    if is_shadowed || ListenerState::evaluate(view, api, gateway, listener).problem().is_some() {
         return Ok(false);
     }
-    let own = source("Gateway", &gateway.metadata);
-    if !view.is_held_by(&own, &listener.claims()) {
+    let gateway_source = source("Gateway", &gateway.metadata);
+    if !view.is_held_by(&gateway_source, &listener.claims()) {
         return Ok(false);
     }
     match listener
         .has_tls()
-        .then(|| view.certificate_owner(listener.port, host, &own, &[listener.host()]))
+        .then(|| view.certificate_owner(listener.port, host, &gateway_source, &[listener.host()]))
         .flatten()
     {
-        Some(owner) if owner.namespace != own.namespace => {
-            Err(("Conflict", foreign_certificate(host, &owner)))
+        Some(owner) if owner.namespace != gateway_source.namespace => {
+            Err(Problem::new("Conflict", foreign_certificate_message(host, &owner)))
         }
         _ => Ok(true),
     }

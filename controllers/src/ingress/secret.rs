@@ -12,7 +12,7 @@ use serde::Deserialize;
 pub struct Secret {
     data: KeyPair,
     #[serde(skip)]
-    decoded: OnceLock<Result<KeyPair, String>>,
+    decoded: OnceLock<Result<KeyPair, KeyPairError>>,
     /// The last valid pair of an earlier version.
     #[serde(skip)]
     previous: OnceLock<KeyPair>,
@@ -27,10 +27,21 @@ pub struct KeyPair {
     pub key: String,
 }
 
+/// Why a Secret's key pair is unusable. The message never quotes the Secret's contents.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum KeyPairError {
+    #[error("tls.crt is not a PEM certificate")]
+    InvalidCertificate,
+    #[error("tls.key is not a PEM private key")]
+    InvalidKey,
+    #[error("unusable key pair: {0}")]
+    Unusable(rustls::Error),
+}
+
 impl Secret {
     /// Remembers the pair that was served, so that replacing the certificate and the key in two
     /// writes fails no request.
-    pub fn succeed(&self, old: &Self) {
+    pub fn inherit_key_pair(&self, old: &Self) {
         if let Some(pair) =
             old.decoded.get().and_then(|decoded| decoded.as_ref().ok()).or(old.previous.get())
         {
@@ -42,8 +53,8 @@ impl Secret {
         self.previous.get().cloned()
     }
 
-    /// Returns both in PEM. An error never quotes the Secret's contents.
-    pub fn key_pair(&self) -> Result<KeyPair, String> {
+    /// Returns the chain and the key in PEM.
+    pub fn key_pair(&self) -> Result<KeyPair, KeyPairError> {
         self.decoded
             .get_or_init(|| {
                 validate(KeyPair { chain: decode(&self.data.chain), key: decode(&self.data.key) })
@@ -57,14 +68,13 @@ fn decode(data: &str) -> String {
         .replace('\u{feff}', "")
 }
 
-fn validate(pair: KeyPair) -> Result<KeyPair, String> {
+fn validate(pair: KeyPair) -> Result<KeyPair, KeyPairError> {
     let chain =
         CertificateDer::pem_slice_iter(pair.chain.as_bytes()).collect::<Result<Vec<_>, _>>();
     let chain =
-        chain.ok().filter(|chain| !chain.is_empty()).ok_or("tls.crt is not a PEM certificate")?;
-    let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes())
-        .map_err(|_| "tls.key is not a PEM private key")?;
-    CertifiedKey::from_der(chain, key, &default_provider())
-        .map_err(|error| format!("unusable key pair: {error}"))?;
+        chain.ok().filter(|chain| !chain.is_empty()).ok_or(KeyPairError::InvalidCertificate)?;
+    let key =
+        PrivateKeyDer::from_pem_slice(pair.key.as_bytes()).map_err(|_| KeyPairError::InvalidKey)?;
+    CertifiedKey::from_der(chain, key, &default_provider()).map_err(KeyPairError::Unusable)?;
     Ok(pair)
 }

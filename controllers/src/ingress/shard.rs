@@ -1,5 +1,5 @@
-//! A shard's stored form, and its claims: strings that are equal when two shards compete for the
-//! same thing.
+//! A shard's stored form, and its conflict keys: strings that are equal when two shards compete for
+//! the same thing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,26 +23,26 @@ use super::holdings::{Holder, Holders};
 /// A published shard, without its contents.
 #[derive(Deserialize)]
 #[serde(from = "Value")]
-pub struct Stored {
+pub struct PublishedShard {
     pub uid: String,
     pub resource_version: String,
     pub source: Source,
-    pub claims: BTreeSet<String>,
+    pub conflict_keys: BTreeSet<String>,
     pub holders: Holders,
     digest: String,
 }
 
-impl From<Value> for Stored {
+impl From<Value> for PublishedShard {
     fn from(secret: Value) -> Self {
         let shard: Shard = records::decode(RECORD_KIND, &secret).unwrap_or_default();
-        let mut claims: BTreeSet<_> =
-            shard.routes.iter().filter(|route| !route.is_boundary()).map(match_claim).collect();
-        claims.extend(shard.listeners.iter().copied().map(listener_claim));
+        let mut conflict_keys: BTreeSet<_> =
+            shard.routes.iter().filter(|route| !route.is_boundary()).map(match_key).collect();
+        conflict_keys.extend(shard.listeners.iter().copied().map(listener_key));
         for certificate in &shard.certificates {
             for host in &certificate.hosts {
-                claims.extend([
-                    name_claim(certificate.port, host),
-                    certificate_claim(certificate, host),
+                conflict_keys.extend([
+                    server_name_key(certificate.port, host),
+                    certificate_key(certificate, host),
                 ]);
             }
         }
@@ -51,7 +51,7 @@ impl From<Value> for Stored {
             resource_version: meta::resource_version(&secret).to_owned(),
             holders: holders(&shard),
             source: shard.source,
-            claims,
+            conflict_keys,
             digest: digest(text(&secret, "/data/record")),
         }
     }
@@ -89,7 +89,7 @@ fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
             claims
                 .entry(Claim::of_route(route.port, &route.host))
                 .or_default()
-                .push(match_claim(route));
+                .push(match_key(route));
         } else if shard.source.kind == "Gateway" && route.host != Host::Any {
             claims.entry(Claim::Host(route.host.clone())).or_default();
         }
@@ -99,13 +99,13 @@ fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
             claims
                 .entry(Claim::of_certificate(certificate.port, host))
                 .or_default()
-                .push(name_claim(certificate.port, host));
+                .push(server_name_key(certificate.port, host));
         }
     }
     claims
 }
 
-impl Stored {
+impl PublishedShard {
     pub fn owner(&self) -> ObjectKey {
         ObjectKey::new(&self.source.namespace, format!("{}/{}", self.source.kind, self.source.name))
     }
@@ -120,23 +120,24 @@ pub fn digest(text: &str) -> String {
     format!("{:x}", Sha256::digest(text))[..32].to_owned()
 }
 
-pub fn match_claim(route: &Route) -> String {
+pub fn match_key(route: &Route) -> String {
     digest(&format!(
         "{:?}",
         (route.port, &route.host, &route.path, &route.method, &route.headers, &route.query)
     ))
 }
 
-pub fn listener_claim(listener: Listener) -> String {
+pub fn listener_key(listener: Listener) -> String {
     format!("{listener:?}")
 }
 
-/// Held by the object whose certificate is presented for a server name.
-pub fn name_claim(port: u16, host: &Host) -> String {
+/// The oldest publisher of this key provides the certificate for a server name.
+pub fn server_name_key(port: u16, host: &Host) -> String {
     format!("{port} {host:?}")
 }
 
-/// Has the same holder as [`name_claim`] if this certificate is the one that is presented.
-pub fn certificate_claim(certificate: &Certificate, host: &Host) -> String {
-    format!("{} {}", name_claim(certificate.port, host), digest(&certificate.chain))
+/// Has the same oldest publisher as [`server_name_key`] if this certificate is the one that is
+/// presented.
+pub fn certificate_key(certificate: &Certificate, host: &Host) -> String {
+    format!("{} {}", server_name_key(certificate.port, host), digest(&certificate.chain))
 }

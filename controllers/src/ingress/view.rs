@@ -10,12 +10,15 @@ use kontiki_routes::{Backend, Host, Protocol, ServicePort, Source};
 use serde::de::DeserializeOwned;
 
 use super::{
-    CONTROLLER, foreign,
+    CONTROLLER,
     index::{Index, key},
-    objects::{Class, GATEWAY_GROUP, Gateway, Grant, Ingress, Object, Port, Reference, Route},
+    objects::{
+        Class, GATEWAY_GROUP, Gateway, Ingress, Object, Port, Reference, ReferenceGrant, Route,
+    },
     patterns,
     secret::{KeyPair, Secret},
-    shard::name_claim,
+    shard::server_name_key,
+    third_party,
 };
 use crate::{
     endpoint_slice::{Service, ServiceType},
@@ -23,7 +26,17 @@ use crate::{
 };
 
 /// The reason and the message of a condition or an event.
-pub type Problem = (&'static str, String);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Problem {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl Problem {
+    pub fn new(reason: &'static str, message: String) -> Self {
+        Self { reason, message }
+    }
+}
 
 pub struct Caches {
     pub ingresses: Reflector<Object<Ingress>>,
@@ -40,7 +53,7 @@ pub struct GatewayCaches {
     pub gateways: Reflector<Object<Gateway>>,
     pub http_routes: Reflector<Object<Route>>,
     pub grpc_routes: Reflector<Object<Route>>,
-    pub grants: Reflector<Object<Grant>>,
+    pub grants: Reflector<Object<ReferenceGrant>>,
 }
 
 pub struct View<'a> {
@@ -88,45 +101,46 @@ impl View<'_> {
 
     pub fn port_conflict(&self, port: u16) -> Option<Problem> {
         self.track("port", "", &port.to_string());
-        self.index.port_conflict(port).map(|message| ("PortInUse", message))
+        self.index.port_conflict(port).map(|message| Problem::new("PortInUse", message))
     }
 
-    pub fn holder(&self, claim: &str) -> Option<Source> {
-        self.track("claim", "", claim);
-        self.index.holder(claim)
+    pub fn oldest_publisher(&self, conflict_key: &str) -> Option<Source> {
+        self.track("claim", "", conflict_key);
+        self.index.oldest_publisher(conflict_key)
     }
 
-    /// The object that has `claim` if `own` publishes it too. Age never displaces another namespace
-    /// that has published it first.
-    pub fn winner(&self, claim: &str, own: &Source) -> Source {
-        let is_first = |holder: &Source| {
-            holder.namespace != own.namespace && !self.index.has_published(claim, own)
+    /// The object that has `conflict_key` if `candidate` publishes it too. Age never displaces
+    /// another namespace that has published it first.
+    pub fn winner(&self, conflict_key: &str, candidate: &Source) -> Source {
+        let is_first = |publisher: &Source| {
+            publisher.namespace != candidate.namespace
+                && !self.index.has_published(conflict_key, candidate)
         };
-        self.holder(claim)
-            .filter(|holder| holder < own || is_first(holder))
-            .unwrap_or_else(|| own.clone())
+        self.oldest_publisher(conflict_key)
+            .filter(|publisher| publisher < candidate || is_first(publisher))
+            .unwrap_or_else(|| candidate.clone())
     }
 
-    /// The object whose certificate is presented for `host`, given that `own` has certificates for
-    /// `own_hosts`.
+    /// The object whose certificate is presented for `host`, given that `candidate` has
+    /// certificates for `candidate_hosts`.
     pub fn certificate_owner(
         &self,
         port: u16,
         host: &Host,
-        own: &Source,
-        own_hosts: &[Host],
+        candidate: &Source,
+        candidate_hosts: &[Host],
     ) -> Option<Source> {
         let candidates = patterns::covering(host).into_iter().filter_map(|pattern| {
-            let claim = name_claim(port, &pattern);
-            let source = if own_hosts.contains(&pattern) {
-                self.winner(&claim, own)
+            let conflict_key = server_name_key(port, &pattern);
+            let source = if candidate_hosts.contains(&pattern) {
+                self.winner(&conflict_key, candidate)
             } else {
-                self.holder(&claim)?
+                self.oldest_publisher(&conflict_key)?
             };
-            let is_foreign = source.namespace != own.namespace;
+            let is_foreign = source.namespace != candidate.namespace;
             let applies = !is_foreign
                 || pattern.precedence() == host.precedence()
-                || self.admits(host, &source.namespace);
+                || self.allows_certificates_of(host, &source.namespace);
             applies.then_some((pattern.precedence(), source))
         });
         candidates.min().map(|(_, owner)| owner)
@@ -137,13 +151,14 @@ impl View<'_> {
         if !self.caches.secrets.is_synced() {
             self.needs_secrets.set(true);
         }
-        let problem =
-            |error: &str| ("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}"));
+        let problem = |error: &str| {
+            Problem::new("InvalidCertificateRef", format!("Secret {namespace}/{name}: {error}"))
+        };
         let secret = self
             .get(&self.caches.secrets, "Secret", namespace, name)
             .ok_or_else(|| problem("not found"))?;
         secret.key_pair().or_else(|error| {
-            let previous = secret.previous().ok_or_else(|| problem(&error))?;
+            let previous = secret.previous().ok_or_else(|| problem(&error.to_string()))?;
             self.stale_certificate
                 .set(Some(problem(&format!("{error}; its previous certificate is served"))));
             Ok(previous)
@@ -152,8 +167,9 @@ impl View<'_> {
 
     /// Resolves a Service's port. The protocol is the port's `appProtocol`.
     pub fn backend(&self, namespace: &str, name: &str, port: &Port) -> Result<Backend, Problem> {
-        let problem =
-            |what: &str| ("BackendNotFound", format!("Service {namespace}/{name} {what}"));
+        let problem = |detail: &str| {
+            Problem::new("BackendNotFound", format!("Service {namespace}/{name} {detail}"))
+        };
         let service = self
             .get(&self.caches.services, "Service", namespace, name)
             .ok_or_else(|| problem("does not exist"))?;
@@ -162,34 +178,46 @@ impl View<'_> {
                 "has the type ExternalName, which could reach another namespace without a grant",
             ));
         }
-        if let Some((reason, cause)) = foreign::restriction(&service.metadata.annotations) {
-            return Err((reason, format!("Service {namespace}/{name} gets no requests: {cause}")));
+        if let Some(Problem { reason, message: cause }) =
+            third_party::restriction(&service.metadata.annotations)
+        {
+            return Err(Problem::new(
+                reason,
+                format!("Service {namespace}/{name} gets no requests: {cause}"),
+            ));
         }
-        let mut ports = service.spec.ports.iter().filter(|own| own.protocol == "TCP");
-        let Some(found) = ports.find(|own| {
-            if port.name.is_empty() { own.port == port.number } else { own.name == port.name }
+        let mut ports = service.spec.ports.iter().filter(|candidate| candidate.protocol == "TCP");
+        let Some(service_port) = ports.find(|candidate| {
+            if port.name.is_empty() {
+                candidate.port == port.number
+            } else {
+                candidate.name == port.name
+            }
         }) else {
             let port =
                 if port.name.is_empty() { port.number.to_string() } else { port.name.clone() };
             return Err(problem(&format!("has no TCP port {port}")));
         };
-        let protocol = match found.app_protocol.as_deref() {
+        let protocol = match service_port.app_protocol.as_deref() {
             Some("kubernetes.io/h2c" | "grpc") => Protocol::Http2,
             Some("kubernetes.io/wss" | "https") => Protocol::Http1Tls,
-            _ => {
-                foreign::backend_protocol(&service.metadata.annotations, found).unwrap_or_default()
-            }
+            _ => third_party::backend_protocol(&service.metadata.annotations, service_port)
+                .unwrap_or_default(),
         };
         let namespace = namespace.to_owned();
         let name = name.to_owned();
-        let service =
-            Some(ServicePort { namespace, name, port: found.port, port_name: found.name.clone() });
+        let service = Some(ServicePort {
+            namespace,
+            name,
+            port: service_port.port,
+            port_name: service_port.name.clone(),
+        });
         Ok(Backend { weight: 1, service, protocol })
     }
 
     /// Returns the namespace of a reference's target, if it is the referrer's own or has a matching
     /// ReferenceGrant.
-    pub fn granted<'r>(
+    pub fn permitted_namespace<'r>(
         &self,
         api: &GatewayCaches,
         from: &'r Source,
@@ -200,15 +228,15 @@ impl View<'_> {
         else {
             return Ok(&from.namespace);
         };
-        let is_from = |one: &Reference| {
-            one.group == GATEWAY_GROUP
-                && one.kind == from.kind
-                && one.namespace.as_ref() == Some(&from.namespace)
+        let is_from = |entry: &Reference| {
+            entry.group == GATEWAY_GROUP
+                && entry.kind == from.kind
+                && entry.namespace.as_ref() == Some(&from.namespace)
         };
-        let is_to = |one: &Reference| {
-            one.group == to.group
-                && one.kind == to.kind
-                && (one.name.is_empty() || one.name == to.name)
+        let is_to = |entry: &Reference| {
+            entry.group == to.group
+                && entry.kind == to.kind
+                && (entry.name.is_empty() || entry.name == to.name)
         };
         self.track("ReferenceGrant", namespace, "");
         let grants = api.grants.in_namespace(namespace);
@@ -218,7 +246,7 @@ impl View<'_> {
         {
             return Ok(namespace);
         }
-        Err((
+        Err(Problem::new(
             "RefNotPermitted",
             format!(
                 "no ReferenceGrant in the namespace {namespace} permits the {} {}",

@@ -36,7 +36,7 @@ pub struct Watches {
 impl Watches {
     /// Enqueues each changed object, and also its readers if its spec changed. Without a resource,
     /// the cache stays empty.
-    pub fn objects<S>(&self, resource: Option<ResourceKey>) -> Reflector<Object<S>>
+    pub fn watch<S>(&self, resource: Option<ResourceKey>) -> Reflector<Object<S>>
     where
         S: Default + DeserializeOwned + Send + Sync + 'static,
     {
@@ -48,12 +48,12 @@ impl Watches {
             let name = &change.key.name;
             index.queue.add(key(kind, namespace, name));
             let version =
-                |one: &Arc<Object<S>>| (one.metadata.uid.clone(), one.metadata.generation);
+                |object: &Arc<Object<S>>| (object.metadata.uid.clone(), object.metadata.generation);
             if kind == "IngressClass"
                 || change.old.as_ref().map(version) != change.new.as_ref().map(version)
             {
-                index.changed(kind, namespace, name);
-                index.changed(kind, namespace, "");
+                index.enqueue_readers(kind, namespace, name);
+                index.enqueue_readers(kind, namespace, "");
                 if kind.ends_with("Route") {
                     index.routes_changed();
                 }
@@ -69,7 +69,7 @@ impl Watches {
     }
 
     /// Keeps `current` set to synced caches of the installed Gateway API kinds. Never returns.
-    pub async fn gateway_api(&self, current: &RwLock<Option<Arc<GatewayCaches>>>) {
+    pub async fn watch_gateway_api(&self, current: &RwLock<Option<Arc<GatewayCaches>>>) {
         let changed = Arc::new(Notify::new());
         let notify = Arc::clone(&changed);
         let on_change = move |change: &Change<Crd>| {
@@ -78,21 +78,21 @@ impl Watches {
             }
         };
         let client = self.client.clone();
-        let all = ReflectorOptions::default();
+        let options = ReflectorOptions::default();
         let crds = Reflector::start(
             client,
             CUSTOM_RESOURCE_DEFINITIONS,
-            all,
+            options,
             on_change,
             self.cancel.clone(),
         );
-        synced(&crds, "CRDs").await;
+        wait_for_sync(&crds, "CRDs").await;
         loop {
             let watches = Self { cancel: self.cancel.child_token(), ..self.clone() };
             let install = async {
                 let caches = watches.gateway_caches(&crds).await;
                 *current.write() = Some(Arc::new(caches));
-                self.index.changed("CRD", "", "");
+                self.index.enqueue_readers("CRD", "", "");
                 std::future::pending::<()>().await;
             };
             tokio::select! {
@@ -123,24 +123,27 @@ impl Watches {
         let [classes, gateways, http_routes, grpc_routes, grants] = resources;
         let caches = GatewayCaches {
             resources: resources.into_iter().flatten().collect(),
-            classes: self.objects(classes),
-            gateways: self.objects(gateways),
-            http_routes: self.objects(http_routes),
-            grpc_routes: self.objects(grpc_routes),
-            grants: self.objects(grants),
+            classes: self.watch(classes),
+            gateways: self.watch(gateways),
+            http_routes: self.watch(http_routes),
+            grpc_routes: self.watch(grpc_routes),
+            grants: self.watch(grants),
         };
-        synced(&caches.classes, "GatewayClasses").await;
-        synced(&caches.gateways, "Gateways").await;
-        synced(&caches.http_routes, "HTTPRoutes").await;
-        synced(&caches.grpc_routes, "GRPCRoutes").await;
-        synced(&caches.grants, "ReferenceGrants").await;
+        wait_for_sync(&caches.classes, "GatewayClasses").await;
+        wait_for_sync(&caches.gateways, "Gateways").await;
+        wait_for_sync(&caches.http_routes, "HTTPRoutes").await;
+        wait_for_sync(&caches.grpc_routes, "GRPCRoutes").await;
+        wait_for_sync(&caches.grants, "ReferenceGrants").await;
         caches
     }
 }
 
 /// Waits for a cache's first list. It never returns if the watch stops before that: an empty cache
 /// would withdraw routes.
-pub async fn synced<T: DeserializeOwned + Send + Sync + 'static>(cache: &Reflector<T>, kind: &str) {
+pub async fn wait_for_sync<T: DeserializeOwned + Send + Sync + 'static>(
+    cache: &Reflector<T>,
+    kind: &str,
+) {
     while tokio::time::timeout(Duration::from_secs(30), cache.synced()).await.is_err() {
         tracing::warn!(
             kind,

@@ -25,10 +25,10 @@ use crate::model::{ConditionStatus, truncate_to_seconds};
 /// The reason of the condition and of the event of a Service that does not get a port.
 pub const PORT_IN_USE: &str = "PortInUse";
 const PORT_ERROR: &str = "kontiki.io/PortInUse";
-const SERVED: &str = "served on the nodes' addresses";
+const SERVED_MESSAGE: &str = "served on the nodes' addresses";
 /// Maximum number of nodes whose addresses are published, which bounds the size of a Service in a
 /// large cluster.
-const NODES_MAX: usize = 100;
+const MAX_NODES: usize = 100;
 /// How long a namespace keeps a port that its Service has released, so that it can replace the
 /// Service.
 const RELEASE_DELAY: Duration = Duration::from_secs(3);
@@ -74,7 +74,7 @@ impl Outcome {
                 "type": LOAD_BALANCER_CONDITION,
                 "status": status,
                 "reason": reason,
-                "message": self.warning().unwrap_or(SERVED),
+                "message": self.warning().unwrap_or(SERVED_MESSAGE),
                 "lastTransitionTime": truncate_to_seconds(now),
             })
         };
@@ -88,13 +88,14 @@ impl Outcome {
         json!({ "loadBalancer": { "ingress": ingress }, "conditions": [condition] })
     }
 
-    fn of(service: &Service) -> Option<Self> {
+    /// The outcome that the Service's status records.
+    fn from_status(service: &Service) -> Option<Self> {
         let condition = service.condition()?;
         let message = condition.message.clone();
         Some(if condition.status == ConditionStatus::True {
             Self::Assigned {
                 ingress: service.ingress().to_vec(),
-                warning: (message != SERVED).then_some(message),
+                warning: (message != SERVED_MESSAGE).then_some(message),
             }
         } else {
             Self::Conflict(message)
@@ -105,7 +106,7 @@ impl Outcome {
 struct Grant {
     service: ObjectKey,
     /// When the Service was first seen without the port.
-    released: Option<Timestamp>,
+    released_at: Option<Timestamp>,
 }
 
 /// Remembers the previous plan's grants for the release delay.
@@ -123,7 +124,7 @@ impl Planner {
     /// Whether the next plan may differ without a change of any object.
     #[must_use]
     pub fn is_releasing(&self) -> bool {
-        self.grants.values().any(|grant| grant.released.is_some())
+        self.grants.values().any(|grant| grant.released_at.is_some())
     }
 
     /// The Services whose status must change. Of two that wait for a free port, the older one gets
@@ -138,21 +139,27 @@ impl Planner {
         services.sort_by_cached_key(|service| {
             (service.metadata.creation_timestamp, service.metadata.key())
         });
-        let mut ports = Ports::new(observed);
-        for service in services.iter().filter(|service| service.is_balanced()) {
+        let mut ports = PortAllocator::new(observed);
+        for service in services.iter().filter(|service| service.is_default_load_balancer()) {
             ports.renew(service);
         }
         for (port, grant) in std::mem::take(&mut self.grants) {
-            let released = grant.released.unwrap_or(now);
-            if now.duration_since(released).unsigned_abs() < RELEASE_DELAY {
-                ports.grants.entry(port).or_insert(Grant { released: Some(released), ..grant });
+            let released_at = grant.released_at.unwrap_or(now);
+            if now.duration_since(released_at).unsigned_abs() < RELEASE_DELAY {
+                ports
+                    .grants
+                    .entry(port)
+                    .or_insert(Grant { released_at: Some(released_at), ..grant });
             }
         }
         let mut plan = Vec::new();
         for service in services {
-            let outcome =
-                if service.is_balanced() { ports.assign(service) } else { Outcome::Released };
-            if Outcome::of(service).as_ref() != Some(&outcome) {
+            let outcome = if service.is_default_load_balancer() {
+                ports.assign(service)
+            } else {
+                Outcome::Released
+            };
+            if Outcome::from_status(service).as_ref() != Some(&outcome) {
                 plan.push((Arc::clone(service), outcome));
             }
         }
@@ -162,7 +169,7 @@ impl Planner {
 }
 
 /// The users of the ports during one plan.
-struct Ports<'a> {
+struct PortAllocator<'a> {
     reserved: &'a [(&'a str, u16)],
     nodes: Vec<&'a Node>,
     node_ports: BTreeMap<Port, &'a Service>,
@@ -172,16 +179,16 @@ struct Ports<'a> {
 }
 
 /// Describes the first node's conflict, if there are nodes and all of them have one.
-fn blocker_everywhere<'a>(
+fn conflict_on_all_nodes<'a>(
     mut nodes: impl Iterator<Item = &'a Node>,
     namespace: &str,
     port: &Port,
 ) -> Option<String> {
-    let first = nodes.next()?.blocker(namespace, port)?;
-    nodes.all(|node| node.blocker(namespace, port).is_some()).then_some(first)
+    let first = nodes.next()?.port_conflict(namespace, port)?;
+    nodes.all(|node| node.port_conflict(namespace, port).is_some()).then_some(first)
 }
 
-impl<'a> Ports<'a> {
+impl<'a> PortAllocator<'a> {
     fn new(observed: &Observed<'a>) -> Self {
         let mut ingress: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         for shard in observed.shards {
@@ -223,13 +230,17 @@ impl<'a> Ports<'a> {
     /// Keeps a Service's recorded ports, except those that no node has given to it.
     fn renew(&mut self, service: &Service) {
         for port in service.ports().filter(|port| service.was_granted(port)) {
-            let is_blocked =
-                blocker_everywhere(self.nodes.iter().copied(), &service.metadata.namespace, &port)
-                    .is_some();
+            let is_blocked = conflict_on_all_nodes(
+                self.nodes.iter().copied(),
+                &service.metadata.namespace,
+                &port,
+            )
+            .is_some();
             if !is_blocked && !self.is_reserved(&port) {
-                self.grants
-                    .entry(port)
-                    .or_insert_with(|| Grant { service: service.metadata.key(), released: None });
+                self.grants.entry(port).or_insert_with(|| Grant {
+                    service: service.metadata.key(),
+                    released_at: None,
+                });
             }
         }
     }
@@ -237,16 +248,16 @@ impl<'a> Ports<'a> {
     fn is_granted(&self, service: &ObjectKey, port: &Port) -> bool {
         self.grants
             .get(port)
-            .is_some_and(|grant| grant.service == *service && grant.released.is_none())
+            .is_some_and(|grant| grant.service == *service && grant.released_at.is_none())
     }
 
     /// Describes what keeps the namespace's Service from getting a further port.
-    fn user(&self, namespace: &str, port: &Port) -> Option<String> {
+    fn find_conflict(&self, namespace: &str, port: &Port) -> Option<String> {
         if self.is_reserved(port) {
             return Some("the nodes themselves".to_owned());
         }
         match self.grants.get(port) {
-            Some(grant) if grant.released.is_none() || grant.service.namespace != namespace => {
+            Some(grant) if grant.released_at.is_none() || grant.service.namespace != namespace => {
                 return Some(format!("the Service {}", grant.service));
             }
             // The namespace had the port before the node ports and listeners that wait for it.
@@ -266,7 +277,7 @@ impl<'a> Ports<'a> {
                 }
             }
         }
-        blocker_everywhere(self.ready_nodes(), namespace, port)
+        conflict_on_all_nodes(self.ready_nodes(), namespace, port)
     }
 
     /// A Service that has no port yet gets all of its ports or none.
@@ -277,9 +288,9 @@ impl<'a> Ports<'a> {
         let is_served = !granted.is_empty();
         let mut warning = None;
         for port in requested {
-            match self.user(&key.namespace, &port) {
-                Some(user) => {
-                    warning = warning.or_else(|| Some(format!("port {port} is used by {user}")))
+            match self.find_conflict(&key.namespace, &port) {
+                Some(holder) => {
+                    warning = warning.or_else(|| Some(format!("port {port} is used by {holder}")))
                 }
                 None => granted.push(port),
             }
@@ -289,14 +300,17 @@ impl<'a> Ports<'a> {
         }
         let conflict = |node: &Node| {
             granted.iter().find_map(|port| {
-                Some(format!("port {port} is used by {}", node.blocker(&key.namespace, port)?))
+                Some(format!(
+                    "port {port} is used by {}",
+                    node.port_conflict(&key.namespace, port)?
+                ))
             })
         };
         let warning = warning.or_else(|| self.ready_nodes().find_map(conflict));
-        let nodes = self.ready_nodes().filter(|node| conflict(node).is_none()).take(NODES_MAX);
+        let nodes = self.ready_nodes().filter(|node| conflict(node).is_none()).take(MAX_NODES);
         let addresses = nodes
             .flat_map(|node| &node.addresses)
-            .filter(|address| service.has_family_of(**address));
+            .filter(|address| service.supports_ip_family(**address));
         let mut ingress: Vec<_> = addresses
             .map(|address| Ingress { ip: address.to_string(), ports: Vec::new() })
             .collect();
@@ -313,7 +327,7 @@ impl<'a> Ports<'a> {
             self.grants.extend(
                 granted
                     .into_iter()
-                    .map(|port| (port, Grant { service: key.clone(), released: None })),
+                    .map(|port| (port, Grant { service: key.clone(), released_at: None })),
             );
         }
         Outcome::Assigned { ingress, warning }

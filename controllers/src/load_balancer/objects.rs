@@ -8,9 +8,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
+    endpoint_slice::ServiceType,
     failover,
-    model::{Condition, ConditionStatus, Meta},
+    model::{Condition, Meta, condition_type, open_enum},
 };
+
+open_enum! {
+    IpFamily { IPv4, IPv6 }
+}
+
+open_enum! {
+    NodeAddressType { ExternalIP, InternalIP }
+}
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 
@@ -45,9 +54,9 @@ pub struct Service {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct ServiceSpec {
-    r#type: String,
+    r#type: ServiceType,
     load_balancer_class: Option<String>,
-    ip_families: Vec<String>,
+    ip_families: Vec<IpFamily>,
     ports: Vec<ServicePort>,
     health_check_node_port: u16,
 }
@@ -97,11 +106,11 @@ impl Service {
     #[must_use]
     pub fn is_handled(&self) -> bool {
         // Without the condition, an address is another implementation's.
-        self.condition().is_some() || (self.is_balanced() && self.ingress().is_empty())
+        self.condition().is_some() || (self.is_default_load_balancer() && self.ingress().is_empty())
     }
 
-    pub(super) fn is_balanced(&self) -> bool {
-        self.spec.r#type == "LoadBalancer" && self.spec.load_balancer_class.is_none()
+    pub(super) fn is_default_load_balancer(&self) -> bool {
+        self.spec.r#type == ServiceType::LoadBalancer && self.spec.load_balancer_class.is_none()
     }
 
     pub(super) fn condition(&self) -> Option<&Condition> {
@@ -131,8 +140,8 @@ impl Service {
         })
     }
 
-    pub(super) fn has_family_of(&self, address: IpAddr) -> bool {
-        self.spec.ip_families.iter().any(|family| (family == "IPv6") == address.is_ipv6())
+    pub(super) fn supports_ip_family(&self, address: IpAddr) -> bool {
+        self.spec.ip_families.iter().any(|family| (*family == IpFamily::IPv6) == address.is_ipv6())
     }
 }
 
@@ -165,34 +174,30 @@ struct NodeStatus {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct NodeAddress {
-    r#type: String,
+    r#type: NodeAddressType,
     address: String,
 }
 
 impl From<NodeFields> for Node {
     fn from(NodeFields { metadata, status }: NodeFields) -> Self {
-        let is_true = |kind: &str| {
-            status
-                .conditions
-                .iter()
-                .any(|one| one.r#type == kind && one.status == ConditionStatus::True)
+        let is_true = |kind: &str| Condition::is_true(&status.conditions, kind);
+        let with_type = |kind: NodeAddressType| {
+            status.addresses.iter().filter(move |entry| entry.r#type == kind)
         };
-        let of_type =
-            |kind: &'static str| status.addresses.iter().filter(move |entry| entry.r#type == kind);
-        let all = || {
-            of_type("ExternalIP")
-                .chain(of_type("InternalIP"))
+        let candidates = || {
+            with_type(NodeAddressType::ExternalIP)
+                .chain(with_type(NodeAddressType::InternalIP))
                 .flat_map(|entry| entry.address.parse())
         };
         Self {
-            is_ready: is_true("Ready")
+            is_ready: is_true(condition_type::READY)
                 && !is_true(failover::CONDITION)
                 && !metadata.is_terminating(),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
-            addresses: all()
+            addresses: candidates()
                 .find(IpAddr::is_ipv4)
                 .into_iter()
-                .chain(all().find(IpAddr::is_ipv6))
+                .chain(candidates().find(IpAddr::is_ipv6))
                 .collect(),
             conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION))
                 .unwrap_or_default(),
@@ -203,15 +208,15 @@ impl From<NodeFields> for Node {
 
 impl Node {
     /// Describes what keeps the namespace from using the port on this node.
-    pub(super) fn blocker(&self, namespace: &str, port: &Port) -> Option<String> {
-        let is_for = |conflict: &&PortConflict| {
+    pub(super) fn port_conflict(&self, namespace: &str, port: &Port) -> Option<String> {
+        let is_match = |conflict: &&PortConflict| {
             conflict.namespace.as_deref() == Some(namespace)
                 && conflict.port == port.port
                 && conflict.protocol == port.protocol
         };
         self.conflicts
             .iter()
-            .find(is_for)
+            .find(is_match)
             .map(|conflict| format!("{} on the node {}", conflict.holder, self.name))
     }
 }

@@ -74,19 +74,19 @@ impl Cluster {
         let mut changes = Vec::new();
         for (service, outcome) in self.planner.plan(&observed, self.now) {
             let id = service.metadata.key().to_string();
-            let mut words = vec![id.clone()];
+            let mut parts = vec![id.clone()];
             if let Outcome::Assigned { ingress, .. } = &outcome {
-                words.extend(
+                parts.extend(
                     ingress.iter().map(|entry| entry.ip.clone()).filter(|ip| !ip.is_empty()),
                 );
                 let granted = ingress
                     .iter()
                     .flat_map(|entry| &entry.ports)
                     .filter(|status| status.error.is_none());
-                words.extend(granted.map(|status| status.port.to_string()));
+                parts.extend(granted.map(|status| status.port.to_string()));
             }
-            words.extend(outcome.warning().map(|warning| format!("({warning})")));
-            changes.push(words.join(" "));
+            parts.extend(outcome.warning().map(|warning| format!("({warning})")));
+            changes.push(parts.join(" "));
             let status =
                 if outcome == Outcome::Released { json!({}) } else { outcome.status(self.now) };
             self.services.get_mut(id.as_str()).unwrap()["status"] = status;
@@ -98,18 +98,18 @@ impl Cluster {
 #[test]
 fn services_get_ready_node_addresses_unless_their_port_conflicts() {
     let mut cluster = Cluster::new();
-    let released = json!({
+    let assigned_status = json!({
         "loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]},
         "conditions": [{"type": LOAD_BALANCER_CONDITION, "status": "True"}],
     });
     cluster.put("a/older", &[80]);
     cluster.put("a/api", &[6443, 82]);
-    cluster.put("b/upgraded", &[80])["status"] = released.clone();
+    cluster.put("b/upgraded", &[80])["status"] = assigned_status.clone();
     cluster.put("b/foreign", &[81])["status"] =
         json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.1"}]}});
     let former = cluster.put("b/former", &[81]);
     former["spec"]["type"] = json!("ClusterIP");
-    former["status"] = released;
+    former["status"] = assigned_status;
     cluster.put("a/new", &[81, 82]);
     let expected = [
         "a/older (port 80/TCP is used by the Service b/upgraded)",

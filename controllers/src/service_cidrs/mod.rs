@@ -23,20 +23,20 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     conditional_write::write_status,
     context::context,
-    model::{Condition, ConditionStatus, Meta, conditions, objects},
+    model::{Condition, ConditionStatus, Meta, condition_type, conditions, objects},
     run::{self, ReconcileResult, ignore_not_found},
 };
 
 context!(Context reads service_cidrs, ip_addresses, services);
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
+const MANAGED_BY_LABEL: &str = "ipaddress.kubernetes.io/managed-by";
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 /// Requeue delay for a terminating ServiceCIDR whose addresses are in use.
 const REQUEUE_DELAY: Duration = Duration::from_secs(5);
 /// How long a deleted ServiceCIDR is kept. API servers that have not observed the deletion may
 /// still allocate from it.
-const GRACE: Duration = Duration::from_secs(10);
+const DELETION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
@@ -63,13 +63,13 @@ pub struct IpAddress {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct IpAddressSpec {
-    pub parent_ref: Parent,
+    pub parent_ref: ParentReference,
 }
 
 /// The object that an address is allocated to.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Parent {
+pub struct ParentReference {
     pub group: String,
     pub resource: String,
     pub namespace: String,
@@ -81,45 +81,52 @@ objects!(ServiceCidr, IpAddress);
 /// Whether an address is allocatable in a CIDR, which excludes the network address and the IPv4
 /// broadcast address.
 fn contains(network: &str, address: IpAddr) -> bool {
-    let Some((base, length)) = network.split_once('/') else { return false };
-    let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else {
+    let Some((base, prefix_length)) = network.split_once('/') else { return false };
+    let (Ok(base), Ok(prefix_length)) = (base.parse::<IpAddr>(), prefix_length.parse::<u32>())
+    else {
         return false;
     };
     let bits = |address: IpAddr| match address {
         IpAddr::V4(address) => u128::from(u32::from(address)) << 96,
         IpAddr::V6(address) => u128::from(address),
     };
-    let mask = if length == 0 {
+    let mask = if prefix_length == 0 {
         0
     } else {
-        u128::MAX.checked_shl(128 - length.min(128)).unwrap_or(u128::MAX)
+        u128::MAX.checked_shl(128 - prefix_length.min(128)).unwrap_or(u128::MAX)
     };
-    let own = bits(address) & !mask;
-    let is_reserved =
-        own == 0 || (address.is_ipv4() && own == bits(Ipv4Addr::BROADCAST.into()) & !mask);
+    let host_bits = bits(address) & !mask;
+    let is_reserved = host_bits == 0
+        || (address.is_ipv4() && host_bits == bits(Ipv4Addr::BROADCAST.into()) & !mask);
     !is_reserved && base.is_ipv4() == address.is_ipv4() && bits(base) & mask == bits(address) & mask
 }
 
 /// Whether a ServiceCIDR can be removed: every Service IP in it is also covered by another
 /// ServiceCIDR.
-fn is_free(cidr: &ServiceCidr, others: &[Arc<ServiceCidr>], addresses: &[Arc<IpAddress>]) -> bool {
-    let has = |cidr: &ServiceCidr, address: IpAddr| {
+fn can_delete(
+    cidr: &ServiceCidr,
+    others: &[Arc<ServiceCidr>],
+    addresses: &[Arc<IpAddress>],
+) -> bool {
+    let covers = |cidr: &ServiceCidr, address: IpAddr| {
         cidr.spec.cidrs.iter().any(|network| contains(network, address))
     };
-    let alive = |other: &&Arc<ServiceCidr>| {
+    let is_other_active = |other: &&Arc<ServiceCidr>| {
         !other.metadata.is_terminating() && other.metadata.uid != cidr.metadata.uid
     };
-    let given = addresses.iter().filter(|address| address.metadata.label(MANAGED_BY) == ALLOCATOR);
-    let mut used = given.filter_map(|address| address.metadata.name.parse().ok());
+    let allocated =
+        addresses.iter().filter(|address| address.metadata.label(MANAGED_BY_LABEL) == ALLOCATOR);
+    let mut used = allocated.filter_map(|address| address.metadata.name.parse().ok());
     !used.any(|address| {
-        has(cidr, address) && !others.iter().filter(alive).any(|other| has(other, address))
+        covers(cidr, address)
+            && !others.iter().filter(is_other_active).any(|other| covers(other, address))
     })
 }
 
 /// The remaining grace period, given the time since deletion.
-fn left(passed: SignedDuration) -> Option<Duration> {
-    let passed = Duration::try_from(passed).unwrap_or_default();
-    GRACE.checked_sub(passed).filter(|left| !left.is_zero())
+fn remaining_grace_period(elapsed: SignedDuration) -> Option<Duration> {
+    let elapsed = Duration::try_from(elapsed).unwrap_or_default();
+    DELETION_GRACE_PERIOD.checked_sub(elapsed).filter(|remaining| !remaining.is_zero())
 }
 
 /// Starts the controller.
@@ -139,8 +146,8 @@ pub fn start_repair(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 
 async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(cidr) = context.service_cidrs.get("", &key.name) else { return Ok(None) };
-    let has = cidr.metadata.has_finalizer(FINALIZER);
-    let finalizers = |list: Vec<&str>| {
+    let has_finalizer = cidr.metadata.has_finalizer(FINALIZER);
+    let finalizers_patch = |list: Vec<&str>| {
         let meta = &cidr.metadata;
         Patch::Merge(json!({
             "metadata": {
@@ -150,50 +157,52 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
             },
         }))
     };
-    let own: Vec<&str> = cidr.metadata.finalizers.iter().map(String::as_str).collect();
+    let current_finalizers: Vec<&str> =
+        cidr.metadata.finalizers.iter().map(String::as_str).collect();
     let patch = async |list| {
         ignore_not_found(
             context
                 .client()
-                .patch::<()>(SERVICE_CIDRS, "", &key.name, None, finalizers(list))
+                .patch::<()>(SERVICE_CIDRS, "", &key.name, None, finalizers_patch(list))
                 .await,
         )
     };
-    let mut found = conditions(&cidr.status);
+    let mut ready_conditions = conditions(&cidr.status);
     if let Some(since) = cidr.metadata.deletion_timestamp {
-        if !has {
+        if !has_finalizer {
             return Ok(None);
         }
-        if is_free(&cidr, &context.service_cidrs.list(), &context.ip_addresses.list()) {
-            let passed = Timestamp::now().duration_since(since);
-            if let Some(left) = left(passed) {
-                return Ok(Some(left));
+        if can_delete(&cidr, &context.service_cidrs.list(), &context.ip_addresses.list()) {
+            let elapsed = Timestamp::now().duration_since(since);
+            if let Some(remaining) = remaining_grace_period(elapsed) {
+                return Ok(Some(remaining));
             }
-            patch(own.into_iter().filter(|name| *name != FINALIZER).collect()).await?;
+            patch(current_finalizers.into_iter().filter(|name| *name != FINALIZER).collect())
+                .await?;
             return Ok(None);
         }
-        let words = "There are still IPAddresses referencing the ServiceCIDR, please remove them \
+        let message = "There are still IPAddresses referencing the ServiceCIDR, please remove them \
                      or create a new ServiceCIDR";
         Condition::set(
-            &mut found,
-            "Ready",
+            &mut ready_conditions,
+            condition_type::READY,
             ConditionStatus::False,
             "Terminating",
-            words,
+            message,
             Timestamp::now(),
         );
-        let want = json!({ "conditions": found });
-        write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &want).await?;
+        let status = json!({ "conditions": ready_conditions });
+        write_status(&context, SERVICE_CIDRS, &cidr.metadata, &cidr.status, &status).await?;
         return Ok(Some(REQUEUE_DELAY));
     }
-    if !has {
+    if !has_finalizer {
         // The update triggers another reconcile.
-        patch([own, vec![FINALIZER]].concat()).await?;
+        patch([current_finalizers, vec![FINALIZER]].concat()).await?;
         return Ok(None);
     }
     Condition::set(
-        &mut found,
-        "Ready",
+        &mut ready_conditions,
+        condition_type::READY,
         ConditionStatus::True,
         "",
         "Kubernetes Service CIDR is ready",
@@ -204,7 +213,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
         SERVICE_CIDRS,
         &cidr.metadata,
         &cidr.status,
-        &json!({ "conditions": found }),
+        &json!({ "conditions": ready_conditions }),
     )
     .await?;
     Ok(None)
@@ -229,7 +238,8 @@ mod tests {
     fn address(name: &str, service: &str) -> Arc<IpAddress> {
         let spec =
             json!({ "parentRef": { "resource": "services", "namespace": "n", "name": service } });
-        let metadata = json!({ "name": name, "uid": name, "labels": { MANAGED_BY: ALLOCATOR } });
+        let metadata =
+            json!({ "name": name, "uid": name, "labels": { MANAGED_BY_LABEL: ALLOCATOR } });
         Arc::new(serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).unwrap())
     }
 
@@ -250,40 +260,52 @@ mod tests {
 
     #[test]
     fn service_cidr_is_kept_while_it_alone_covers_an_allocated_ip() {
-        let going = cidr("a", &["10.96.0.0/16"], true);
+        let terminating = cidr("a", &["10.96.0.0/16"], true);
         let used = [address("10.96.0.1", "s")];
-        assert!(!is_free(&going, &[Arc::clone(&going)], &used));
-        assert!(is_free(&going, &[Arc::clone(&going), cidr("b", &["10.0.0.0/8"], false)], &used));
+        assert!(!can_delete(&terminating, &[Arc::clone(&terminating)], &used));
+        assert!(can_delete(
+            &terminating,
+            &[Arc::clone(&terminating), cidr("b", &["10.0.0.0/8"], false)],
+            &used
+        ));
         assert!(
-            !is_free(&going, &[Arc::clone(&going), cidr("b", &["10.0.0.0/8"], true)], &used),
+            !can_delete(
+                &terminating,
+                &[Arc::clone(&terminating), cidr("b", &["10.0.0.0/8"], true)],
+                &used
+            ),
             "a terminating ServiceCIDR does not count as covering the address"
         );
-        assert!(is_free(&going, &[Arc::clone(&going)], &[address("10.97.0.1", "s")]));
+        assert!(can_delete(
+            &terminating,
+            &[Arc::clone(&terminating)],
+            &[address("10.97.0.1", "s")]
+        ));
         let mut gateway = IpAddress::clone(&used[0]);
-        gateway.metadata.labels.insert(MANAGED_BY.to_owned(), "example.com".to_owned());
+        gateway.metadata.labels.insert(MANAGED_BY_LABEL.to_owned(), "example.com".to_owned());
         assert!(
-            is_free(&going, &[Arc::clone(&going)], &[Arc::new(gateway)]),
+            can_delete(&terminating, &[Arc::clone(&terminating)], &[Arc::new(gateway)]),
             "an IPAddress of another allocator does not block deletion"
         );
     }
 
     #[test]
     fn deleted_service_cidr_is_kept_for_the_grace_period() {
-        for (passed, wanted) in
+        for (elapsed, wanted) in
             [(-3, Some(10)), (0, Some(10)), (4, Some(6)), (10, None), (60, None)]
         {
             assert_eq!(
-                left(SignedDuration::from_secs(passed)),
+                remaining_grace_period(SignedDuration::from_secs(elapsed)),
                 wanted.map(Duration::from_secs),
-                "{passed}"
+                "{elapsed}"
             );
         }
     }
 
     #[test]
     fn smaller_cidr_does_not_cover_its_network_or_broadcast_address() {
-        let going = cidr("a", &["10.96.0.0/16", "fd00::/64"], true);
-        let all = [Arc::clone(&going), cidr("b", &["10.96.1.0/24", "fd00::1:0/112"], false)];
+        let terminating = cidr("a", &["10.96.0.0/16", "fd00::/64"], true);
+        let all = [Arc::clone(&terminating), cidr("b", &["10.96.1.0/24", "fd00::1:0/112"], false)];
         for (used, wanted) in [
             ("10.96.1.0", false),
             ("10.96.1.255", false),
@@ -291,7 +313,7 @@ mod tests {
             ("fd00::1:0", false),
             ("fd00::1:ffff", true),
         ] {
-            assert_eq!(is_free(&going, &all, &[address(used, "s")]), wanted, "{used}");
+            assert_eq!(can_delete(&terminating, &all, &[address(used, "s")]), wanted, "{used}");
         }
     }
 }

@@ -16,30 +16,31 @@ use kontiki_api::resources::{IP_ADDRESSES, SERVICES};
 use kontiki_client::{
     DeleteOptions, Error,
     events::{EventType, ObjectReference},
+    reflector::ObjectKey,
 };
 use serde_json::json;
 
-use super::{ALLOCATOR, IpAddress, MANAGED_BY, ServiceCidr, contains};
+use super::{ALLOCATOR, IpAddress, MANAGED_BY_LABEL, ServiceCidr, contains};
 use crate::{
     endpoint_slice::Service, model::Meta, pod_control::reference, run::ignore_not_found,
     service_cidrs::Context,
 };
 
-const FAMILY: &str = "ipaddress.kubernetes.io/ip-family";
+const FAMILY_LABEL: &str = "ipaddress.kubernetes.io/ip-family";
 /// Interval between repair passes.
-const PERIOD: Duration = Duration::from_secs(30);
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
 /// Objects younger than this are skipped, because a Service and its IPAddress reach the caches at
 /// different times.
-const YOUNG_SECONDS: i64 = 10;
+const MIN_AGE_SECONDS: i64 = 10;
 /// Grace period for an IPAddress without a Service. Another API server implementation may still be
 /// creating the Service.
-const ORPHAN_SECONDS: i64 = 60;
+const ORPHAN_GRACE_SECONDS: i64 = 60;
 
 /// The action that fixes an inconsistency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Repair {
     /// No action: only the user can fix the inconsistency.
-    Nothing,
+    ReportOnly,
     /// Create the IPAddress.
     Create,
     /// Delete the IPAddress with this UID and create it again.
@@ -50,23 +51,23 @@ enum Repair {
 
 /// An inconsistency between a Service and an IPAddress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Finding {
+struct Inconsistency {
     address: String,
-    /// Namespace and name of the Service that the IPAddress refers to or should refer to.
-    service: (String, String),
+    /// The Service that the IPAddress refers to or should refer to.
+    service: ObjectKey,
     /// The object that the event is recorded on.
-    about: ObjectReference,
+    involved_object: ObjectReference,
     /// Reason and message; `None` to repair without an event.
     event: Option<(&'static str, String)>,
-    act: Repair,
+    repair: Repair,
 }
 
 fn family(address: &str) -> &'static str {
     if address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
-fn seconds(meta: &Meta, now: Timestamp) -> i64 {
-    meta.creation_timestamp.map_or(i64::MAX, |made| now.as_second() - made.as_second())
+fn age_seconds(meta: &Meta, now: Timestamp) -> i64 {
+    meta.creation_timestamp.map_or(i64::MAX, |created_at| now.as_second() - created_at.as_second())
 }
 
 /// An indexed snapshot of the caches. There may be tens of thousands of objects, too many for
@@ -92,169 +93,179 @@ impl<'a> Snapshot<'a> {
     ) -> Self {
         let by_name =
             addresses.iter().map(|address| (address.metadata.name.as_str(), &**address)).collect();
-        let own = |service: &Service| {
+        let cluster_ips = |service: &Service| {
             service.spec.cluster_ips.iter().filter_map(|address| address.parse().ok()).collect()
         };
         let by_service: HashMap<_, Vec<IpAddr>> = services
             .iter()
-            .map(|one| ((&*one.metadata.namespace, &*one.metadata.name), own(one)))
+            .map(|service| {
+                ((&*service.metadata.namespace, &*service.metadata.name), cluster_ips(service))
+            })
             .collect();
         let in_use = by_service.values().flatten().copied().collect();
         Self { services, addresses, networks, now, by_name, by_service, in_use }
     }
 
-    fn findings(&self) -> Vec<Finding> {
-        let of_services = self.services.iter().flat_map(|service| {
+    fn inconsistencies(&self) -> Vec<Inconsistency> {
+        let cluster_ip_inconsistencies = self.services.iter().flat_map(|service| {
             let addresses = service.spec.cluster_ips.iter();
-            addresses.filter_map(move |address| self.of_service(service, address))
+            addresses.filter_map(move |address| self.check_cluster_ip(service, address))
         });
-        of_services
-            .chain(self.addresses.iter().filter_map(|address| self.of_address(address)))
+        cluster_ip_inconsistencies
+            .chain(self.addresses.iter().filter_map(|address| self.check_ip_address(address)))
             .collect()
     }
 
     /// Checks one cluster IP of a Service.
-    fn of_service(&self, service: &Service, address: &str) -> Option<Finding> {
+    fn check_cluster_ip(&self, service: &Service, address: &str) -> Option<Inconsistency> {
         let meta = &service.metadata;
         let parsed: IpAddr = address.parse().ok()?;
         let address = parsed.to_string();
-        if seconds(meta, self.now) < YOUNG_SECONDS {
+        if age_seconds(meta, self.now) < MIN_AGE_SECONDS {
             return None;
         }
         let family = family(&address);
-        let finding = |event, act| {
-            let service = (meta.namespace.clone(), meta.name.clone());
-            let about = reference(meta, SERVICES);
-            Some(Finding { address: parsed.to_string(), service, about, event, act })
+        let inconsistency = |event, repair| {
+            let service = meta.key();
+            let involved_object = reference(meta, SERVICES);
+            Some(Inconsistency {
+                address: parsed.to_string(),
+                service,
+                involved_object,
+                event,
+                repair,
+            })
         };
         let networks = self.networks.iter().flat_map(|network| &network.spec.cidrs);
         if !networks.into_iter().any(|network| contains(network, parsed)) {
-            let words = format!(
+            let message = format!(
                 "Cluster IP [{family}]: {address} is not within any configured Service CIDR; \
                  please recreate service"
             );
-            return finding(Some(("ClusterIPOutOfRange", words)), Repair::Nothing);
+            return inconsistency(Some(("ClusterIPOutOfRange", message)), Repair::ReportOnly);
         }
-        let Some(found) = self.by_name.get(address.as_str()) else {
-            let words = format!("Cluster IP [{family}]: {address} is not allocated; repairing");
-            return finding(Some(("ClusterIPNotAllocated", words)), Repair::Create);
+        let Some(ip_address) = self.by_name.get(address.as_str()) else {
+            let message = format!("Cluster IP [{family}]: {address} is not allocated; repairing");
+            return inconsistency(Some(("ClusterIPNotAllocated", message)), Repair::Create);
         };
-        let parent = &found.spec.parent_ref;
-        let recreate = || Repair::Recreate(found.metadata.uid.clone());
+        let parent = &ip_address.spec.parent_ref;
+        let recreate = || Repair::Recreate(ip_address.metadata.uid.clone());
         let is_service = parent.group.is_empty() && parent.resource == "services";
         if !is_service || (&parent.namespace, &parent.name) != (&meta.namespace, &meta.name) {
-            let others =
+            let parent_ips =
                 self.by_service.get(&(&*parent.namespace, &*parent.name)).filter(|_| is_service);
-            return match others {
-                Some(others) if others.contains(&parsed) => {
-                    let words = format!(
+            return match parent_ips {
+                Some(parent_ips) if parent_ips.contains(&parsed) => {
+                    let message = format!(
                         "Cluster IP [{family}]:{address} was assigned to multiple services; \
                          please recreate service"
                     );
-                    finding(Some(("ClusterIPAlreadyAllocated", words)), Repair::Nothing)
+                    inconsistency(Some(("ClusterIPAlreadyAllocated", message)), Repair::ReportOnly)
                 }
                 _ => {
                     let namespace = &meta.namespace;
                     let name = &meta.name;
-                    let words = format!(
+                    let message = format!(
                         "the ClusterIP [{family}]: {address} for Service {namespace}/{name} has a \
                          wrong reference; repairing"
                     );
-                    finding(Some(("ClusterIPNotAllocated", words)), recreate())
+                    inconsistency(Some(("ClusterIPNotAllocated", message)), recreate())
                 }
             };
         }
-        let labelled =
-            found.metadata.label(MANAGED_BY) == ALLOCATOR && found.metadata.label(FAMILY) == family;
-        if labelled { None } else { finding(None, recreate()) }
+        let has_labels = ip_address.metadata.label(MANAGED_BY_LABEL) == ALLOCATOR
+            && ip_address.metadata.label(FAMILY_LABEL) == family;
+        if has_labels { None } else { inconsistency(None, recreate()) }
     }
 
     /// Checks for an allocator-managed IPAddress that no Service uses.
-    fn of_address(&self, address: &IpAddress) -> Option<Finding> {
+    fn check_ip_address(&self, address: &IpAddress) -> Option<Inconsistency> {
         let meta = &address.metadata;
         let parent = &address.spec.parent_ref;
-        if meta.label(MANAGED_BY) != ALLOCATOR {
+        if meta.label(MANAGED_BY_LABEL) != ALLOCATOR {
             return None;
         }
         if meta.name.parse().is_ok_and(|address| self.in_use.contains(&address)) {
-            // A Service uses the address. `of_service` checks that the IPAddress refers to the
-            // right Service.
+            // A Service uses the address. `check_cluster_ip` checks that the IPAddress refers to
+            // the right Service.
             return None;
         }
         let name = &meta.name;
-        let age = seconds(meta, self.now);
+        let age = age_seconds(meta, self.now);
         let namespace = &parent.namespace;
         let service = &parent.name;
-        let (reason, words, grace) = if !parent.group.is_empty() || parent.resource != "services" {
-            let words = format!(
+        let (reason, message, grace) = if !parent.group.is_empty() || parent.resource != "services"
+        {
+            let message = format!(
                 "IPAddress {name} appears to have been modified, not referencing a Service: \
                  cleaning up"
             );
-            ("IPAddressNotAllocated", words, 0)
+            ("IPAddressNotAllocated", message, 0)
         } else if self.by_service.contains_key(&(&**namespace, &**service)) {
-            let words = format!(
+            let message = format!(
                 "IPAddress: {name} for Service {namespace}/{service} has a wrong reference; \
                  cleaning up"
             );
-            ("IPAddressWrongReference", words, YOUNG_SECONDS)
+            ("IPAddressWrongReference", message, MIN_AGE_SECONDS)
         } else {
-            let words = format!(
+            let message = format!(
                 "IPAddress: {name} for Service {namespace}/{service} appears to have leaked: \
                  cleaning up"
             );
-            ("IPAddressNotAllocated", words, ORPHAN_SECONDS)
+            ("IPAddressNotAllocated", message, ORPHAN_GRACE_SECONDS)
         };
-        (age >= grace).then(|| Finding {
+        (age >= grace).then(|| Inconsistency {
             address: name.clone(),
-            service: (namespace.clone(), service.clone()),
-            about: reference(meta, IP_ADDRESSES),
-            event: Some((reason, words)),
-            act: Repair::Delete(meta.uid.clone()),
+            service: ObjectKey::new(namespace, service),
+            involved_object: reference(meta, IP_ADDRESSES),
+            event: Some((reason, message)),
+            repair: Repair::Delete(meta.uid.clone()),
         })
     }
 }
 
-/// Runs a repair pass every `PERIOD`. Never returns.
+/// Runs a repair pass every `REPAIR_INTERVAL`. Never returns.
 pub async fn run(context: Arc<Context>) {
     loop {
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(REPAIR_INTERVAL).await;
         let services = context.services.list();
         let addresses = context.ip_addresses.list();
         let networks = context.service_cidrs.list();
-        for finding in Snapshot::new(&services, &addresses, &networks, Timestamp::now()).findings()
+        for inconsistency in
+            Snapshot::new(&services, &addresses, &networks, Timestamp::now()).inconsistencies()
         {
-            tracing::warn!(?finding, "IPAddresses and Services are inconsistent");
-            if let Some((reason, words)) = &finding.event {
+            tracing::warn!(?inconsistency, "IPAddresses and Services are inconsistent");
+            if let Some((reason, message)) = &inconsistency.event {
                 context.recorder.by("ipallocator-repair-controller").event(
-                    &finding.about,
+                    &inconsistency.involved_object,
                     EventType::Warning,
                     reason,
-                    words.clone(),
+                    message.clone(),
                 );
             }
-            if let Err(error) = act(&context, &finding).await {
+            if let Err(error) = apply_repair(&context, &inconsistency).await {
                 tracing::debug!(%error, "cannot repair IPAddress");
             }
         }
     }
 }
 
-async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
+async fn apply_repair(context: &Context, inconsistency: &Inconsistency) -> Result<(), Error> {
     let client = context.client();
-    let address = finding.address.as_str();
+    let address = inconsistency.address.as_str();
     let delete = async |uid: &String| {
         ignore_not_found(
             client.delete(IP_ADDRESSES, "", address, &DeleteOptions::with_uid(uid)).await,
         )
     };
     let create = async || {
-        let (namespace, name) = &finding.service;
+        let ObjectKey { namespace, name } = &inconsistency.service;
         let object = json!({
             "kind": IP_ADDRESSES.kind,
             "apiVersion": IP_ADDRESSES.api_version(),
             "metadata": {
                 "name": address,
-                "labels": { FAMILY: family(address), MANAGED_BY: ALLOCATOR },
+                "labels": { FAMILY_LABEL: family(address), MANAGED_BY_LABEL: ALLOCATOR },
             },
             "spec": {
                 "parentRef": { "resource": "services", "namespace": namespace, "name": name },
@@ -262,8 +273,8 @@ async fn act(context: &Context, finding: &Finding) -> Result<(), Error> {
         });
         client.create::<()>(IP_ADDRESSES, "", &object).await
     };
-    match &finding.act {
-        Repair::Nothing => Ok(()),
+    match &inconsistency.repair {
+        Repair::ReportOnly => Ok(()),
         Repair::Create => create().await,
         Repair::Delete(uid) => delete(uid).await,
         Repair::Recreate(uid) => {
@@ -289,7 +300,7 @@ mod tests {
     }
 
     fn address_since(name: &str, service: &str, created: &str) -> Arc<IpAddress> {
-        let labels = json!({ MANAGED_BY: ALLOCATOR, FAMILY: family(name) });
+        let labels = json!({ MANAGED_BY_LABEL: ALLOCATOR, FAMILY_LABEL: family(name) });
         let metadata =
             json!({ "name": name, "uid": name, "labels": labels, "creationTimestamp": created });
         let spec =
@@ -301,7 +312,7 @@ mod tests {
         address_since(name, service, "2026-01-01T00:00:00Z")
     }
 
-    fn found(
+    fn inconsistencies(
         services: &[Arc<Service>],
         addresses: &[Arc<IpAddress>],
     ) -> Vec<(String, &'static str, Repair)> {
@@ -311,45 +322,55 @@ mod tests {
         });
         let networks = [Arc::new(serde_json::from_value(network).unwrap())];
         let snapshot = Snapshot::new(services, addresses, &networks, NOW.parse().unwrap());
-        let short = |finding: Finding| {
-            (finding.address, finding.event.map_or("", |(reason, _)| reason), finding.act)
+        let short = |inconsistency: Inconsistency| {
+            (
+                inconsistency.address,
+                inconsistency.event.map_or("", |(reason, _)| reason),
+                inconsistency.repair,
+            )
         };
-        snapshot.findings().into_iter().map(short).collect()
+        snapshot.inconsistencies().into_iter().map(short).collect()
     }
 
     #[test]
     fn missing_wrong_and_leaked_ip_addresses_are_repaired() {
         let services =
             [service("a", "10.96.0.5"), service("b", "10.96.0.6"), service("headless", "None")];
-        assert_eq!(found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "b")]), []);
+        assert_eq!(
+            inconsistencies(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "b")]),
+            []
+        );
         let missing = ("10.96.0.6".to_owned(), "ClusterIPNotAllocated", Repair::Create);
-        assert_eq!(found(&services, &[address("10.96.0.5", "a")]), [missing]);
+        assert_eq!(inconsistencies(&services, &[address("10.96.0.5", "a")]), [missing]);
         let wrong = (
             "10.96.0.6".to_owned(),
             "ClusterIPNotAllocated",
             Repair::Recreate("10.96.0.6".to_owned()),
         );
         assert_eq!(
-            found(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "gone")]),
+            inconsistencies(&services, &[address("10.96.0.5", "a"), address("10.96.0.6", "gone")]),
             [wrong]
         );
         let leaked = [
             address("10.96.0.7", "gone"),
             address_since("10.96.0.8", "gone", "2026-01-01T00:09:30Z"),
         ];
-        let gone = (
+        let deleted = (
             "10.96.0.7".to_owned(),
             "IPAddressNotAllocated",
             Repair::Delete("10.96.0.7".to_owned()),
         );
-        assert_eq!(found(&[], &leaked), [gone]);
+        assert_eq!(inconsistencies(&[], &leaked), [deleted]);
         let other = (
             "10.96.0.9".to_owned(),
             "IPAddressWrongReference",
             Repair::Delete("10.96.0.9".to_owned()),
         );
         assert_eq!(
-            found(&services[..1], &[address("10.96.0.5", "a"), address("10.96.0.9", "a")]),
+            inconsistencies(
+                &services[..1],
+                &[address("10.96.0.5", "a"), address("10.96.0.9", "a")]
+            ),
             [other]
         );
     }
@@ -357,17 +378,20 @@ mod tests {
     #[test]
     fn dual_stack_service_needs_an_ip_address_per_family() {
         let dual = [service("a", "10.96.0.5,fd00:0::5")];
-        assert_eq!(found(&dual, &[address("10.96.0.5", "a"), address("fd00::5", "a")]), []);
+        assert_eq!(
+            inconsistencies(&dual, &[address("10.96.0.5", "a"), address("fd00::5", "a")]),
+            []
+        );
         let missing = ("fd00::5".to_owned(), "ClusterIPNotAllocated", Repair::Create);
-        assert_eq!(found(&dual, &[address("10.96.0.5", "a")]), [missing]);
-        let given_back =
+        assert_eq!(inconsistencies(&dual, &[address("10.96.0.5", "a")]), [missing]);
+        let released =
             ("fd00::5".to_owned(), "IPAddressWrongReference", Repair::Delete("fd00::5".to_owned()));
         assert_eq!(
-            found(
+            inconsistencies(
                 &[service("a", "10.96.0.5")],
                 &[address("10.96.0.5", "a"), address("fd00::5", "a")]
             ),
-            [given_back]
+            [released]
         );
     }
 
@@ -376,10 +400,10 @@ mod tests {
         let twice =
             [service("a", "10.96.0.5"), service("b", "10.96.0.5"), service("far", "10.97.0.1")];
         let event = [
-            ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Repair::Nothing),
-            ("10.97.0.1".to_owned(), "ClusterIPOutOfRange", Repair::Nothing),
+            ("10.96.0.5".to_owned(), "ClusterIPAlreadyAllocated", Repair::ReportOnly),
+            ("10.97.0.1".to_owned(), "ClusterIPOutOfRange", Repair::ReportOnly),
         ];
-        assert_eq!(found(&twice, &[address("10.96.0.5", "a")]), event);
+        assert_eq!(inconsistencies(&twice, &[address("10.96.0.5", "a")]), event);
     }
 
     #[test]
@@ -387,29 +411,29 @@ mod tests {
         let mut bare = IpAddress::clone(&address("10.96.0.5", "a"));
         bare.metadata.labels.clear();
         let recreated = ("10.96.0.5".to_owned(), "", Repair::Recreate("10.96.0.5".to_owned()));
-        assert_eq!(found(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [recreated]);
+        assert_eq!(inconsistencies(&[service("a", "10.96.0.5")], &[Arc::new(bare)]), [recreated]);
         let mut moved = IpAddress::clone(&address("10.96.0.6", "a"));
         moved.spec.parent_ref.resource = "gateways".to_owned();
-        let gone = (
+        let deleted = (
             "10.96.0.6".to_owned(),
             "IPAddressNotAllocated",
             Repair::Delete("10.96.0.6".to_owned()),
         );
-        assert_eq!(found(&[], &[Arc::new(moved)]), [gone]);
+        assert_eq!(inconsistencies(&[], &[Arc::new(moved)]), [deleted]);
     }
     #[test]
     fn repair_scales_to_twenty_thousand_services() {
-        let address_of = |number: u32| std::net::Ipv4Addr::from(0x0a60_0000 + number).to_string();
+        let address_of = |index: u32| std::net::Ipv4Addr::from(0x0a60_0000 + index).to_string();
         let services: Vec<_> =
-            (1..20_001).map(|number| service(&number.to_string(), &address_of(number))).collect();
+            (1..20_001).map(|index| service(&index.to_string(), &address_of(index))).collect();
         let addresses: Vec<_> =
-            (1..20_001).map(|number| address(&address_of(number), &number.to_string())).collect();
-        let began = std::time::Instant::now();
-        assert_eq!(found(&services, &addresses), []);
+            (1..20_001).map(|index| address(&address_of(index), &index.to_string())).collect();
+        let started_at = std::time::Instant::now();
+        assert_eq!(inconsistencies(&services, &addresses), []);
         assert!(
-            began.elapsed() < Duration::from_secs(60),
+            started_at.elapsed() < Duration::from_secs(60),
             "pair by pair it takes minutes: {:?}",
-            began.elapsed()
+            started_at.elapsed()
         );
     }
 }

@@ -33,12 +33,12 @@ impl Budget {
     pub fn allows(&self, pod: &Pod, tolerance: f64) -> bool {
         let tolerated = ((self.replicas as f64 * tolerance) as i64).max(1);
         // Pods that are not ready, perhaps for lack of memory, must not block each other's update.
-        let up = if pod.is_ready() { self.ready } else { self.running };
-        !pod.is_running() || up - self.disrupted > self.replicas - tolerated
+        let available = if pod.is_ready() { self.ready } else { self.running };
+        !pod.is_running() || available - self.disrupted > self.replicas - tolerated
     }
 
     /// Records the disruption of a pod.
-    pub fn spend(&mut self, pod: &Pod) {
+    pub fn record_disruption(&mut self, pod: &Pod) {
         self.disrupted += i64::from(pod.is_running());
     }
 }
@@ -66,7 +66,7 @@ mod tests {
         let mut count = 0;
         for pod in &pods {
             if budget.allows(pod, 0.5) {
-                budget.spend(pod);
+                budget.record_disruption(pod);
                 count += 1;
             }
         }

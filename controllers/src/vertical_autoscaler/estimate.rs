@@ -8,7 +8,7 @@ use kontiki_vpa::{
 
 use super::{
     ResourceSettings, Settings,
-    history::{History, Usage, bucket_unit},
+    history::{ContainerHistory, History, bucket_unit},
 };
 
 const MEBIBYTE: f64 = 1_048_576.0;
@@ -19,7 +19,7 @@ pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Rec
     let has_pods = history.values().any(|usage| !usage.instances.is_empty());
     let containers: Vec<_> =
         history.iter().filter(|(_, usage)| !has_pods || !usage.instances.is_empty()).collect();
-    let recommend = |(name, usage): &(&String, &Usage)| {
+    let recommend = |(name, usage): &(&String, &ContainerHistory)| {
         let policy = spec.policy(name);
         let mut recommendation =
             Recommendation { container_name: (*name).clone(), ..Recommendation::default() };
@@ -42,20 +42,20 @@ pub fn recommend(history: &History, spec: &Spec, settings: &Settings) -> Vec<Rec
 /// Estimates a container's lower bound, target and upper bound. `containers` is the number of
 /// containers that share the per-pod minimum.
 fn estimate(
-    usage: &Usage,
+    usage: &ContainerHistory,
     resource: Resource,
     containers: usize,
     settings: &Settings,
 ) -> Option<[i64; 3]> {
-    let own = settings.of(resource);
+    let resource_settings = settings.for_resource(resource);
     let histogram = usage.histogram(resource, settings);
-    let confidence = confidence(usage, own);
+    let confidence = confidence(usage, resource_settings);
     let estimate = |percentile: f64, factor: f64| {
         let amount = histogram.percentile(percentile)?
             * bucket_unit(resource)
             * (1.0 + settings.margin_fraction)
             * factor;
-        let amount = amount.max(own.pod_minimum as f64 / containers as f64);
+        let amount = amount.max(resource_settings.pod_minimum as f64 / containers as f64);
         let rounded = if resource == Resource::Memory {
             (amount / MEBIBYTE).ceil() * MEBIBYTE
         } else {
@@ -66,17 +66,20 @@ fn estimate(
     // At zero confidence the lower bound's factor is 0 and the upper bound's is infinite, so a new
     // autoscaler does not disrupt pods that have plausible requests.
     Some([
-        estimate(own.lower_bound_percentile, (1.0 + 0.001 / confidence).powi(-2))?,
-        estimate(own.target_percentile, 1.0)?,
-        estimate(own.upper_bound_percentile, 1.0 + 1.0 / confidence)?,
+        estimate(resource_settings.lower_bound_percentile, (1.0 + 0.001 / confidence).powi(-2))?,
+        estimate(resource_settings.target_percentile, 1.0)?,
+        estimate(resource_settings.upper_bound_percentile, 1.0 + 1.0 / confidence)?,
     ])
 }
 
 /// The length of the history as a multiple of `confidence_interval`. Each sample contributes at
 /// most one minute.
-fn confidence(usage: &Usage, settings: &ResourceSettings) -> f64 {
-    let span = usage.span.map_or(0.0, |(first, last)| last.duration_since(first).as_secs_f64());
-    span.min(usage.samples as f64 * 60.0).max(0.0) / settings.confidence_interval.as_secs_f64()
+fn confidence(usage: &ContainerHistory, settings: &ResourceSettings) -> f64 {
+    let sample_time_range = usage
+        .sample_time_range
+        .map_or(0.0, |(first, last)| last.duration_since(first).as_secs_f64());
+    sample_time_range.min(usage.samples as f64 * 60.0).max(0.0)
+        / settings.confidence_interval.as_secs_f64()
 }
 
 #[cfg(test)]
@@ -93,12 +96,12 @@ mod tests {
     const MI: i64 = 1 << 20;
     const DAY: i64 = 24 * 60;
 
-    fn minute(number: i64) -> Timestamp {
-        Timestamp::from_second(1_800_000_000 + number * 60).unwrap()
+    fn minute(index: i64) -> Timestamp {
+        Timestamp::from_second(1_800_000_000 + index * 60).unwrap()
     }
 
     fn container() -> Observation {
-        Observation { pod: "a".into(), container: "main".into(), ..Observation::default() }
+        Observation { pod_uid: "a".into(), container: "main".into(), ..Observation::default() }
     }
 
     fn observe(history: &mut History, observation: Observation, at: i64) {
@@ -127,10 +130,16 @@ mod tests {
         assert_eq!(first["target"], json!({"cpu": "587m", "memory": "237Mi"}));
         assert_eq!([&first["lowerBound"]["cpu"], &first["upperBound"]["memory"]], ["1m", "1Pi"]);
         run(&mut history, 1..DAY + 1, 500, 100 * MI);
-        let later = recommended(&history);
-        assert_eq!([&later["lowerBound"]["cpu"], &later["upperBound"]["cpu"]], ["586m", "1175m"]);
+        let saturating_add_duration = recommended(&history);
         assert_eq!(
-            later["target"], first["target"],
+            [
+                &saturating_add_duration["lowerBound"]["cpu"],
+                &saturating_add_duration["upperBound"]["cpu"]
+            ],
+            ["586m", "1175m"]
+        );
+        assert_eq!(
+            saturating_add_duration["target"], first["target"],
             "the first day's memory peak still determines the target"
         );
         run(&mut history, DAY + 1..6 * DAY, 50, 100 * MI);
@@ -155,7 +164,7 @@ mod tests {
             "the second kill may predate the resize"
         );
 
-        let stored = checkpoint::store(&history["main"], &Settings::for_tests());
+        let stored = checkpoint::save(&history["main"], &Settings::for_tests());
         let mut history =
             History::from([("main".to_owned(), checkpoint::restore(&stored, minute(2)).unwrap())]);
         observe(&mut history, killed(1, 175), 2);
@@ -208,7 +217,7 @@ mod tests {
         };
         let usage = checkpoint::restore(&status("v3", "25"), minute(0)).unwrap();
         assert_eq!(
-            checkpoint::store(&usage, &Settings::for_tests())["cpuHistogram"]["bucketWeights"],
+            checkpoint::save(&usage, &Settings::for_tests())["cpuHistogram"]["bucketWeights"],
             histogram("25")["bucketWeights"]
         );
         assert_eq!(

@@ -8,14 +8,14 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Each bucket is wider than the previous bucket by this factor.
-const GROWTH: f64 = 1.05;
+const BUCKET_GROWTH_RATIO: f64 = 1.05;
 /// Index of the last bucket. With a first bucket of 10 millicores or 10 MB, the last bucket starts
 /// above 1000 cores or 1 TB.
 const LAST_BUCKET: i32 = 175;
 /// A bucket with less than this share of the total weight is dropped.
-const NEGLIGIBLE: f64 = 1e-9;
+const MIN_WEIGHT_FRACTION: f64 = 1e-9;
 /// The weight of the heaviest bucket in a checkpoint.
-const CHECKPOINT_WEIGHT_MAX: f64 = 10_000.0;
+const MAX_CHECKPOINT_WEIGHT: f64 = 10_000.0;
 
 /// Sample weights by bucket. Values are in multiples of the first bucket's width.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +29,7 @@ pub struct Histogram {
 /// A histogram in a checkpoint.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Stored {
+pub struct HistogramCheckpoint {
     reference_timestamp: Option<Timestamp>,
     bucket_weights: BTreeMap<i32, u32>,
     total_weight: f64,
@@ -47,9 +47,11 @@ impl Histogram {
             self.weights.values_mut().for_each(|weight| *weight *= factor);
             self.reference = at;
         }
-        let bucket = ((value.max(0.0) * (GROWTH - 1.0) + 1.0).log(GROWTH) as i32).min(LAST_BUCKET);
+        let bucket = ((value.max(0.0) * (BUCKET_GROWTH_RATIO - 1.0) + 1.0).log(BUCKET_GROWTH_RATIO)
+            as i32)
+            .min(LAST_BUCKET);
         *self.weights.entry(bucket).or_default() += weight * decay(at, self.reference);
-        let threshold = self.total() * NEGLIGIBLE;
+        let threshold = self.total() * MIN_WEIGHT_FRACTION;
         self.weights.retain(|_, weight| *weight > threshold);
     }
 
@@ -66,17 +68,20 @@ impl Histogram {
             sum += **weight;
             sum >= threshold
         })?;
-        Some((GROWTH.powi((bucket + 1).min(LAST_BUCKET)) - 1.0) / (GROWTH - 1.0))
+        Some(
+            (BUCKET_GROWTH_RATIO.powi((bucket + 1).min(LAST_BUCKET)) - 1.0)
+                / (BUCKET_GROWTH_RATIO - 1.0),
+        )
     }
 
     /// Converts to the checkpoint format, omitting buckets with less than 1/20,000 of the largest
     /// bucket weight.
-    pub fn store(&self) -> Stored {
-        let heaviest = self.weights.values().copied().fold(0.0, f64::max);
+    pub fn save(&self) -> HistogramCheckpoint {
+        let max_weight = self.weights.values().copied().fold(0.0, f64::max);
         let scaled = self.weights.iter().map(|(bucket, weight)| {
-            (*bucket, (weight / heaviest * CHECKPOINT_WEIGHT_MAX).round() as u32)
+            (*bucket, (weight / max_weight * MAX_CHECKPOINT_WEIGHT).round() as u32)
         });
-        Stored {
+        HistogramCheckpoint {
             reference_timestamp: Some(self.reference),
             bucket_weights: scaled.filter(|(_, weight)| *weight > 0).collect(),
             total_weight: self.total(),
@@ -84,7 +89,7 @@ impl Histogram {
     }
 
     /// Restores a histogram. `None` if it has an unknown bucket or a negative weight.
-    pub fn restore(stored: &Stored) -> Option<Self> {
+    pub fn restore(stored: &HistogramCheckpoint) -> Option<Self> {
         let is_valid = stored.total_weight >= 0.0
             && stored.bucket_weights.keys().all(|bucket| (0..=LAST_BUCKET).contains(bucket));
         let sum: f64 = stored.bucket_weights.values().copied().map(f64::from).sum();
@@ -104,8 +109,8 @@ mod tests {
 
     const DAY: Duration = Duration::from_hours(24);
 
-    fn day(number: i64) -> Timestamp {
-        Timestamp::from_second((20_000 + number) * 86_400).unwrap()
+    fn day(index: i64) -> Timestamp {
+        Timestamp::from_second((20_000 + index) * 86_400).unwrap()
     }
 
     #[test]
@@ -116,7 +121,10 @@ mod tests {
             histogram.add(value, 1.0, day(0), DAY);
             for percentile in [0.0, 0.9, 1.0] {
                 let end = histogram.percentile(percentile).unwrap();
-                assert!(end > value && end <= value * GROWTH + 1.001, "{value}: {end}");
+                assert!(
+                    end > value && end <= value * BUCKET_GROWTH_RATIO + 1.001,
+                    "{value}: {end}"
+                );
             }
         }
     }

@@ -19,14 +19,12 @@ use super::{Settings, histogram::Histogram};
 const CPU_WEIGHT: f64 = 0.1;
 
 /// Usage by container name.
-pub type History = BTreeMap<String, Usage>;
+pub type History = BTreeMap<String, ContainerHistory>;
 
 /// The state of one container of one pod in one recommender round.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// The pod's UID.
-    pub pod: String,
-    /// The container's name.
+    pub pod_uid: String,
     pub container: String,
     /// In bytes; 0 without a request.
     pub memory_request: i64,
@@ -49,27 +47,27 @@ pub struct Sample {
 
 /// The combined usage history of all containers with the same name across the target's pods.
 #[derive(Clone, Debug, Default)]
-pub struct Usage {
+pub struct ContainerHistory {
     /// All CPU samples.
     pub cpu: Histogram,
     /// The memory peaks of completed intervals.
     pub memory: Histogram,
     /// The times of the first and the last sample.
-    pub span: Option<(Timestamp, Timestamp)>,
+    pub sample_time_range: Option<(Timestamp, Timestamp)>,
     /// The number of CPU samples.
     pub samples: i64,
     /// When a container with this name was last observed in a pod.
     pub last_seen: Timestamp,
     /// The time of the checkpoint from which this history was restored. Earlier samples and OOM
     /// kills are already included in the checkpoint.
-    pub restored: Timestamp,
+    pub checkpoint_time: Timestamp,
     /// Per-pod state of the container, keyed by pod UID.
-    pub instances: HashMap<String, Instance>,
+    pub instances: HashMap<String, ContainerInstance>,
 }
 
 /// One container of one pod.
 #[derive(Clone, Debug, Default)]
-pub struct Instance {
+pub struct ContainerInstance {
     last_sample: Timestamp,
     last_oom_kill: Timestamp,
     /// The memory request in the previous round.
@@ -84,7 +82,7 @@ struct Peak {
     used: i64,
     /// The memory estimate derived from OOM kills. It is separate from `used`, so that repeated
     /// kills at one size do not compound.
-    needed: i64,
+    oom_estimate: i64,
 }
 
 /// The width of the first histogram bucket, in millicores or bytes.
@@ -106,22 +104,28 @@ pub fn record(
 ) -> Vec<String> {
     for observation in observations {
         let usage = history.entry(observation.container.clone()).or_default();
-        usage.observe(observation, &settings.with(spec.policy(&observation.container)), now);
+        usage.observe(
+            observation,
+            &settings.with_overrides(spec.policy(&observation.container)),
+            now,
+        );
     }
-    let present: HashSet<(&str, &str)> =
-        observations.iter().map(|one| (one.container.as_str(), one.pod.as_str())).collect();
+    let present: HashSet<(&str, &str)> = observations
+        .iter()
+        .map(|observation| (observation.container.as_str(), observation.pod_uid.as_str()))
+        .collect();
     let mut expired = Vec::new();
     history.retain(|name, usage| {
-        let settings = settings.with(spec.policy(name));
-        for (_, gone) in
+        let settings = settings.with_overrides(spec.policy(name));
+        for (_, removed) in
             usage.instances.extract_if(|pod, _| !present.contains(&(name.as_str(), pod.as_str())))
         {
-            gone.peak.into_iter().for_each(|peak| peak.add_to(&mut usage.memory, &settings));
+            removed.peak.into_iter().for_each(|peak| peak.add_to(&mut usage.memory, &settings));
         }
         let retention = settings
             .memory_aggregation_interval
             .saturating_mul(settings.memory_aggregation_interval_count);
-        let is_kept = now <= later(usage.last_seen, retention);
+        let is_kept = now <= saturating_add_duration(usage.last_seen, retention);
         if !is_kept {
             expired.push(name.clone());
         }
@@ -130,16 +134,17 @@ pub fn record(
     expired
 }
 
-fn later(time: Timestamp, by: Duration) -> Timestamp {
-    time.checked_add(by).unwrap_or(Timestamp::MAX)
+fn saturating_add_duration(time: Timestamp, duration: Duration) -> Timestamp {
+    time.checked_add(duration).unwrap_or(Timestamp::MAX)
 }
 
-impl Usage {
+impl ContainerHistory {
     fn observe(&mut self, observation: &Observation, settings: &Settings, now: Timestamp) {
         self.last_seen = now;
-        let instance = self.instances.entry(observation.pod.clone()).or_default();
-        if let Some(sample) =
-            observation.sample.filter(|sample| sample.at > instance.last_sample.max(self.restored))
+        let instance = self.instances.entry(observation.pod_uid.clone()).or_default();
+        if let Some(sample) = observation
+            .sample
+            .filter(|sample| sample.at > instance.last_sample.max(self.checkpoint_time))
         {
             instance.last_sample = sample.at;
             // A node's clock can be ahead, and a sample from the future would outweigh all others.
@@ -150,8 +155,10 @@ impl Usage {
                 at,
                 settings.cpu.half_life,
             );
-            self.span =
-                Some(self.span.map_or((at, at), |(first, last)| (first.min(at), last.max(at))));
+            self.sample_time_range = Some(
+                self.sample_time_range
+                    .map_or((at, at), |(first, last)| (first.min(at), last.max(at))),
+            );
             self.samples = self.samples.saturating_add(1);
             let peak = instance.peak_at(at, &mut self.memory, settings);
             peak.used = peak.used.max(sample.memory);
@@ -160,18 +167,20 @@ impl Usage {
         // happened under the smaller request.
         let previous_request = instance.memory_request.replace(observation.memory_request);
         let request = observation.memory_request.min(previous_request.unwrap_or(i64::MAX));
-        let is_new = |at: &Timestamp| *at > instance.last_oom_kill.max(self.restored);
+        let is_new = |at: &Timestamp| *at > instance.last_oom_kill.max(self.checkpoint_time);
         if let Some(at) = observation
             .oom_kill
             .filter(is_new)
-            .filter(|at| later(*at, settings.memory_aggregation_interval) > now)
+            .filter(|at| saturating_add_duration(*at, settings.memory_aggregation_interval) > now)
         {
             instance.last_oom_kill = at;
             let peak = instance.peak_at(at.min(now), &mut self.memory, settings);
             let used = request.max(peak.used);
             let bumped = (used as f64 * settings.oom_bump_up_ratio) as i64;
-            peak.needed =
-                peak.needed.max(bumped).max(used.saturating_add(settings.oom_min_bump_up_bytes));
+            peak.oom_estimate = peak
+                .oom_estimate
+                .max(bumped)
+                .max(used.saturating_add(settings.oom_min_bump_up_bytes));
         }
     }
 
@@ -190,7 +199,7 @@ impl Usage {
     }
 }
 
-impl Instance {
+impl ContainerInstance {
     /// The peak of the interval that includes `at`. The peak of a completed interval moves to
     /// `completed`.
     fn peak_at(
@@ -203,16 +212,16 @@ impl Instance {
             peak.add_to(completed, settings);
         }
         self.peak.get_or_insert(Peak {
-            interval_end: later(at, settings.memory_aggregation_interval),
+            interval_end: saturating_add_duration(at, settings.memory_aggregation_interval),
             used: 0,
-            needed: 0,
+            oom_estimate: 0,
         })
     }
 }
 
 impl Peak {
     fn add_to(self, histogram: &mut Histogram, settings: &Settings) {
-        let value = self.used.max(self.needed) as f64 / bucket_unit(Resource::Memory);
+        let value = self.used.max(self.oom_estimate) as f64 / bucket_unit(Resource::Memory);
         histogram.add(value, 1.0, self.interval_end, settings.memory.half_life);
     }
 }

@@ -54,23 +54,33 @@ struct Controller {
     /// cache to sync would never start.
     autoscalers: Reflector<Autoscaler>,
     standby: Arc<Standby>,
-    /// Usage by autoscaler, with the autoscaler's UID.
-    histories: Mutex<HashMap<ObjectKey, (String, History)>>,
+    histories: Mutex<HashMap<ObjectKey, AutoscalerHistory>>,
     evictions: Mutex<HashMap<ObjectKey, updater::LastEviction>>,
     warnings: Mutex<HashMap<ObjectKey, Warnings>>,
 }
 
-/// The last message of each reason, and when it was recorded.
-type Warnings = HashMap<&'static str, (String, Instant)>;
+struct AutoscalerHistory {
+    /// The autoscaler's UID. A recreated autoscaler does not inherit the history.
+    uid: String,
+    history: History,
+}
+
+/// The last warning of each reason.
+type Warnings = HashMap<&'static str, RecordedWarning>;
+
+struct RecordedWarning {
+    message: String,
+    recorded_at: Instant,
+}
 
 /// Starts the recommender and the updater, unless the autoscaler is disabled.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let Some(settings) = context.options.vertical_autoscaler.clone() else {
         return Box::pin(async {});
     };
-    let [recommendations, updates, marker] =
+    let [recommendations, updates, standby_queue] =
         ["vpa_recommender", "vpa_updater", "vpa_standby"].map(run::queue);
-    let standby = Standby::watch(context, &marker);
+    let standby = Standby::watch(context, &standby_queue);
     let (autoscalers, prepared) = Reflector::prepare(
         context.client().clone(),
         AUTOSCALERS,
@@ -95,12 +105,19 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             recommender::reconcile,
         ),
         run::controller(&controller, &updates, "vpa_updater", cancel.clone(), updater::reconcile),
-        run::controller(&controller, &marker, "vpa_standby", cancel.clone(), standby::reconcile),
+        run::controller(
+            &controller,
+            &standby_queue,
+            "vpa_standby",
+            cancel.clone(),
+            standby::reconcile,
+        ),
     ];
     Box::pin(async move {
         let enqueue = move |change: &Change<Autoscaler>| {
-            let version =
-                |one: &Arc<Autoscaler>| (one.metadata.uid.clone(), one.metadata.generation);
+            let version = |autoscaler: &Arc<Autoscaler>| {
+                (autoscaler.metadata.uid.clone(), autoscaler.metadata.generation)
+            };
             if change.old.as_ref().map(version) != change.new.as_ref().map(version) {
                 recommendations.add(change.key.clone());
             }
@@ -122,19 +139,18 @@ impl Controller {
     /// Records a warning event, unless an identical warning was recorded within `WARNING_INTERVAL`.
     /// Repeats would use up the autoscaler's event rate limit.
     fn warn(&self, autoscaler: &Autoscaler, reason: &'static str, message: String) {
-        let mut all = self.warnings.lock();
-        let warnings = all.entry(key(autoscaler)).or_default();
-        if warnings
-            .get(reason)
-            .is_none_or(|(last, at)| *last != message || at.elapsed() >= WARNING_INTERVAL)
-        {
+        let mut by_autoscaler = self.warnings.lock();
+        let warnings = by_autoscaler.entry(key(autoscaler)).or_default();
+        if warnings.get(reason).is_none_or(|last| {
+            last.message != message || last.recorded_at.elapsed() >= WARNING_INTERVAL
+        }) {
             self.context.recorder.by("vertical-pod-autoscaler").event(
                 &reference(autoscaler),
                 EventType::Warning,
                 reason,
                 &message,
             );
-            warnings.insert(reason, (message, Instant::now()));
+            warnings.insert(reason, RecordedWarning { message, recorded_at: Instant::now() });
         }
     }
 }

@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Settings;
-use crate::model::{Condition, ConditionStatus, Meta, PodPhase};
+use crate::model::{Condition, ConditionStatus, Meta, PodPhase, condition_type, open_enum};
 
 /// How long a resize may wait for capacity on its node before the pod is evicted.
 const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
@@ -51,20 +51,32 @@ struct ContainerStatus {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct State {
-    terminated: Option<Exit>,
+    terminated: Option<Terminated>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Exit {
+struct Terminated {
     reason: String,
     started_at: Option<Timestamp>,
     finished_at: Option<Timestamp>,
 }
 
+open_enum! {
+    ResizeRestartPolicy { NotRequired, RestartContainer }
+}
+
+/// An entry of a container's `resizePolicy`.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ResizePolicy {
+    resource_name: String,
+    restart_policy: ResizeRestartPolicy,
+}
+
 /// How a pod gets its new resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Method {
+pub enum UpdateMethod {
     /// Resize in place, without disruption.
     Resize,
     /// Resize in place, with a container restart that the container's resize policy requires.
@@ -80,7 +92,7 @@ pub struct Update<'a> {
     /// The pod's new resources.
     pub sizes: Vec<Size>,
     /// How to apply the new resources.
-    pub method: Method,
+    pub method: UpdateMethod,
 }
 
 /// Returns the updates that are due. Updates that increase a request come first, and within each
@@ -96,74 +108,76 @@ pub fn updates<'a>(
     let oom_threshold =
         policy.evict_after_oom_seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let oom_threshold = oom_threshold.unwrap_or(settings.evict_after_oom_threshold);
-    let update = |pod: &'a Pod| {
-        let sizes = sizing::sizes(autoscaler, &pod.spec, limit_ranges);
-        let is_old = pod
-            .status
-            .start_time
-            .is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
-        let recreates = matches!(policy.update_mode, UpdateMode::Recreate);
-        let needs_update = |size: &Size| {
-            let lacks_memory = size.resource == Resource::Memory
-                && grows(size)
-                && pod.had_early_oom_kill(size, oom_threshold);
-            let has_drifted = is_old
-                && relative_change(std::slice::from_ref(size)) >= settings.pod_update_threshold
-                && (!recreates || size.applies_to_new_pod());
-            size.is_change() && (size.is_outside_bounds() || lacks_memory || has_drifted)
-        };
-        let is_due = sizes.iter().any(needs_update);
-        let is_applied = |size: &Size| {
-            if is_due && !recreates { needs_update(size) } else { size.applies_to_new_pod() }
-        };
-        let is_controlled = !sizes.is_empty();
-        let sizes = sizing::select(&pod.spec, &sizes, limit_ranges, is_applied);
-        let method = match policy.update_mode {
-            UpdateMode::Recreate if is_due => Method::Evict,
-            UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
-                if sizes.iter().any(|size| pod.restarts_for(size)) {
-                    Method::ResizeWithRestart
-                } else {
-                    Method::Resize
+    let update =
+        |pod: &'a Pod| {
+            let sizes = sizing::sizes(autoscaler, &pod.spec, limit_ranges);
+            let is_old = pod
+                .status
+                .start_time
+                .is_some_and(|start| elapsed(start, now) >= settings.pod_lifetime_threshold);
+            let recreates = matches!(policy.update_mode, UpdateMode::Recreate);
+            let needs_update = |size: &Size| {
+                let lacks_memory = size.resource == Resource::Memory
+                    && increases_request(size)
+                    && pod.had_early_oom_kill(size, oom_threshold);
+                let has_drifted = is_old
+                    && relative_change(std::slice::from_ref(size)) >= settings.pod_update_threshold
+                    && (!recreates || size.applies_to_new_pod());
+                size.is_change() && (size.is_outside_bounds() || lacks_memory || has_drifted)
+            };
+            let is_due = sizes.iter().any(needs_update);
+            let is_applied = |size: &Size| {
+                if is_due && !recreates { needs_update(size) } else { size.applies_to_new_pod() }
+            };
+            let is_controlled = !sizes.is_empty();
+            let sizes = sizing::select(&pod.spec, &sizes, limit_ranges, is_applied);
+            let method = match policy.update_mode {
+                UpdateMode::Recreate if is_due => UpdateMethod::Evict,
+                UpdateMode::InPlace | UpdateMode::InPlaceOrRecreate if is_due => {
+                    if sizes.iter().any(|size| pod.restarts_for(size)) {
+                        UpdateMethod::ResizeWithRestart
+                    } else {
+                        UpdateMethod::Resize
+                    }
                 }
-            }
-            UpdateMode::InPlaceOrRecreate if is_controlled && pod.has_failed_resize(now) => {
-                Method::Evict
-            }
-            _ => return None,
+                UpdateMode::InPlaceOrRecreate if is_controlled && pod.has_failed_resize(now) => {
+                    UpdateMethod::Evict
+                }
+                _ => return None,
+            };
+            pod.meets_eviction_requirements(&policy.eviction_requirements, &sizes)
+                .then_some(Update { pod, sizes, method })
         };
-        pod.meets(&policy.eviction_requirements, &sizes).then_some(Update { pod, sizes, method })
-    };
     let mut updates: Vec<_> = pods.iter().filter_map(update).collect();
-    updates.sort_by(|one, other| {
-        let by_growth = other.grows().cmp(&one.grows());
+    updates.sort_by(|left, right| {
+        let by_growth = right.increases_request().cmp(&left.increases_request());
         by_growth
-            .then_with(|| relative_change(&other.sizes).total_cmp(&relative_change(&one.sizes)))
+            .then_with(|| relative_change(&right.sizes).total_cmp(&relative_change(&left.sizes)))
     });
     updates
 }
 
 impl Update<'_> {
     /// Whether any request increases.
-    pub fn grows(&self) -> bool {
-        self.sizes.iter().any(grows)
+    pub fn increases_request(&self) -> bool {
+        self.sizes.iter().any(increases_request)
     }
 }
 
-fn grows(size: &Size) -> bool {
+fn increases_request(size: &Size) -> bool {
     size.request > size.current.unwrap_or(0)
 }
 
 /// The relative change of the pod's total request, summed over the resources.
 fn relative_change(sizes: &[Size]) -> f64 {
-    let of_resource = |resource: Resource| {
-        let own = sizes.iter().filter(|size| size.resource == resource);
-        let (current, new) = own.fold((0.0, 0.0), |(current, new), size| {
+    let resource_change = |resource: Resource| {
+        let matching = sizes.iter().filter(|size| size.resource == resource);
+        let (current, new) = matching.fold((0.0, 0.0), |(current, new), size| {
             (current + size.current.unwrap_or(0) as f64, new + size.request as f64)
         });
         f64::abs(new - current) / f64::max(current, 1.0)
     };
-    Resource::ALL.into_iter().map(of_resource).sum()
+    Resource::ALL.into_iter().map(resource_change).sum()
 }
 
 fn elapsed(from: Timestamp, to: Timestamp) -> Duration {
@@ -184,7 +198,7 @@ impl Pod {
 
     /// Whether the pod's Ready condition is true.
     pub fn is_ready(&self) -> bool {
-        Condition::is_true(&self.status.conditions, "Ready")
+        Condition::is_true(&self.status.conditions, condition_type::READY)
     }
 
     fn status_of(&self, size: &Size) -> Option<&ContainerStatus> {
@@ -197,18 +211,19 @@ impl Pod {
             self.status_of(size).into_iter().flat_map(|status| [&status.state, &status.last_state]);
         let kills = states
             .filter_map(|state| state.terminated.as_ref())
-            .filter(|exit| exit.reason == "OOMKilled");
+            .filter(|terminated| terminated.reason == "OOMKilled");
         kills
-            .filter_map(|exit| exit.started_at.zip(exit.finished_at))
+            .filter_map(|terminated| terminated.started_at.zip(terminated.finished_at))
             .any(|(start, end)| elapsed(start, end) < threshold)
     }
 
     fn restarts_for(&self, size: &Size) -> bool {
-        let mut policies = self.spec.containers[size.container].resize_policy.iter();
+        let entries = &self.spec.containers[size.container].resize_policy;
+        let mut policies = entries.iter().flat_map(ResizePolicy::deserialize);
         size.current != Some(size.request)
             && policies.any(|policy| {
-                policy["resourceName"] == size.resource.name()
-                    && policy["restartPolicy"] == "RestartContainer"
+                policy.resource_name == size.resource.name()
+                    && policy.restart_policy == ResizeRestartPolicy::RestartContainer
             })
     }
 
@@ -233,8 +248,12 @@ impl Pod {
     /// Whether at least one container meets all eviction requirements. Requests are read from the
     /// container status if present, because after a failed resize the spec does not show the
     /// requests in effect.
-    fn meets(&self, requirements: &[EvictionRequirement], sizes: &[Size]) -> bool {
-        let holds = |requirement: &EvictionRequirement, size: &Size| {
+    fn meets_eviction_requirements(
+        &self,
+        requirements: &[EvictionRequirement],
+        sizes: &[Size],
+    ) -> bool {
+        let is_satisfied = |requirement: &EvictionRequirement, size: &Size| {
             let actual = self
                 .status_of(size)
                 .and_then(|status| status.resources.requests[size.resource])
@@ -249,7 +268,9 @@ impl Pod {
         };
         (0..self.spec.containers.len()).any(|container| {
             requirements.iter().all(|requirement| {
-                sizes.iter().any(|size| size.container == container && holds(requirement, size))
+                sizes
+                    .iter()
+                    .any(|size| size.container == container && is_satisfied(requirement, size))
             })
         })
     }
@@ -270,7 +291,7 @@ mod tests {
         memory: &str,
         restart: &str,
         status: &Value,
-    ) -> Option<Method> {
+    ) -> Option<UpdateMethod> {
         let [lower, target, upper] =
             ["100Mi", "200Mi", "400Mi"].map(|memory| json!({"memory": memory}));
         let recommendation = json!({
@@ -304,8 +325,8 @@ mod tests {
         let new = json!({"startTime": NOW});
         let old = json!({"startTime": "2027-01-01T00:00:00Z"});
         let killed = |start: &str| {
-            let exit = json!({"reason": "OOMKilled", "startedAt": start, "finishedAt": NOW});
-            json!({"containerStatuses": [{"name": "a", "lastState": {"terminated": exit}}]})
+            let terminated = json!({"reason": "OOMKilled", "startedAt": start, "finishedAt": NOW});
+            json!({"containerStatuses": [{"name": "a", "lastState": {"terminated": terminated}}]})
         };
         let early = killed("2027-01-01T23:55:00Z");
         let late = killed("2027-01-01T23:00:00Z");
@@ -321,7 +342,7 @@ mod tests {
         ] {
             assert_eq!(
                 method(&json!({}), memory, "", status),
-                is_due.then_some(Method::Evict),
+                is_due.then_some(UpdateMethod::Evict),
                 "{memory} {status}"
             );
         }
@@ -348,20 +369,26 @@ mod tests {
         for (policy, memory, restart, status, expected) in [
             (mode("Off"), "50Mi", "", json!({}), None),
             (mode("Initial"), "50Mi", "", json!({}), None),
-            (mode("InPlaceOrRecreate"), "50Mi", "NotRequired", json!({}), Some(Method::Resize)),
+            (
+                mode("InPlaceOrRecreate"),
+                "50Mi",
+                "NotRequired",
+                json!({}),
+                Some(UpdateMethod::Resize),
+            ),
             (
                 mode("InPlaceOrRecreate"),
                 "50Mi",
                 "RestartContainer",
                 json!({}),
-                Some(Method::ResizeWithRestart),
+                Some(UpdateMethod::ResizeWithRestart),
             ),
             (
                 mode("InPlaceOrRecreate"),
                 "200Mi",
                 "",
                 pending("Infeasible", NOW),
-                Some(Method::Evict),
+                Some(UpdateMethod::Evict),
             ),
             (mode("InPlaceOrRecreate"), "200Mi", "", pending("Deferred", NOW), None),
             (
@@ -369,10 +396,10 @@ mod tests {
                 "200Mi",
                 "",
                 pending("Deferred", "2027-01-01T23:50:00Z"),
-                Some(Method::Evict),
+                Some(UpdateMethod::Evict),
             ),
             (mode("InPlace"), "200Mi", "", pending("Infeasible", NOW), None),
-            (only_up.clone(), "50Mi", "", json!({}), Some(Method::Evict)),
+            (only_up.clone(), "50Mi", "", json!({}), Some(UpdateMethod::Evict)),
             (only_up, "500Mi", "", json!({}), None),
         ] {
             assert_eq!(

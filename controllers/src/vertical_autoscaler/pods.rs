@@ -14,7 +14,7 @@ use super::Context;
 use crate::model::{Meta, Pod};
 
 /// The pods that an autoscaler's target controls, directly or through other workloads.
-pub fn of_target(context: &Context, autoscaler: &Autoscaler) -> Vec<Arc<Pod>> {
+pub fn list_target_pods(context: &Context, autoscaler: &Autoscaler) -> Vec<Arc<Pod>> {
     let mut pods = context.pods.in_namespace(&autoscaler.metadata.namespace);
     let mut by_controller: HashMap<String, bool> = HashMap::new();
     pods.retain(|pod| {
@@ -63,7 +63,7 @@ struct Workload {
 }
 
 fn workload(context: &Context, namespace: &str, reference: &Reference) -> Option<Workload> {
-    let found = |metadata: &Meta, replicas: Option<i64>| Workload {
+    let to_workload = |metadata: &Meta, replicas: Option<i64>| Workload {
         controller: controller(metadata),
         replicas,
     };
@@ -72,25 +72,27 @@ fn workload(context: &Context, namespace: &str, reference: &Reference) -> Option
         REPLICA_SETS => context
             .replica_sets
             .get(namespace, name)
-            .map(|set| found(&set.metadata, Some(set.spec.replicas))),
+            .map(|set| to_workload(&set.metadata, Some(set.spec.replicas))),
         STATEFUL_SETS => context
             .stateful_sets
             .get(namespace, name)
-            .map(|set| found(&set.metadata, Some(set.spec.replicas))),
+            .map(|set| to_workload(&set.metadata, Some(set.spec.replicas))),
         REPLICATION_CONTROLLERS => context
             .replication_controllers
             .get(namespace, name)
-            .map(|set| found(&set.0.metadata, Some(set.0.spec.replicas))),
+            .map(|set| to_workload(&set.0.metadata, Some(set.0.spec.replicas))),
         DAEMON_SETS => context
             .daemon_sets
             .get(namespace, name)
-            .map(|set| found(&set.metadata, set.status.desired_number_scheduled)),
+            .map(|set| to_workload(&set.metadata, set.status.desired_number_scheduled)),
         DEPLOYMENTS => context
             .deployments
             .get(namespace, name)
-            .map(|deployment| found(&deployment.metadata, None)),
-        JOBS => context.jobs.get(namespace, name).map(|job| found(&job.metadata, None)),
-        CRON_JOBS => context.cron_jobs.get(namespace, name).map(|job| found(&job.metadata, None)),
+            .map(|deployment| to_workload(&deployment.metadata, None)),
+        JOBS => context.jobs.get(namespace, name).map(|job| to_workload(&job.metadata, None)),
+        CRON_JOBS => {
+            context.cron_jobs.get(namespace, name).map(|job| to_workload(&job.metadata, None))
+        }
         _ => None,
     }
 }

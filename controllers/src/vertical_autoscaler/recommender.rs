@@ -16,13 +16,13 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Controller, checkpoint, estimate,
+    AutoscalerHistory, Controller, checkpoint, estimate,
     history::{self, History, Observation, Sample},
     pods,
 };
 use crate::{
     conditional_write::write_status,
-    model::{Condition, ConditionStatus, Container, Meta, Pod, PodPhase, conditions},
+    model::{Condition, ConditionStatus, Container, Meta, Pod, PodPhase, conditions, or_default},
     pagination,
     run::{ReconcileResult, ignore_not_found},
 };
@@ -36,7 +36,7 @@ const POD_METRICS: ResourceKey = ResourceKey {
 };
 /// The type of the condition, and the reason of the event, that report a conflict with a
 /// HorizontalPodAutoscaler.
-const CONFLICT: &str = "HorizontalAutoscalerConflict";
+const HPA_CONFLICT: &str = "HorizontalAutoscalerConflict";
 
 #[derive(Deserialize)]
 struct PodMetrics {
@@ -56,8 +56,19 @@ struct ContainerMetrics {
 #[serde(default)]
 struct Checkpoint {
     metadata: Meta,
-    spec: Value,
+    #[serde(deserialize_with = "or_default")]
+    spec: CheckpointSpec,
+    /// Decoded separately, so that an invalid checkpoint does not fail the list.
     status: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct CheckpointSpec {
+    #[serde(deserialize_with = "or_default")]
+    vpa_object_name: String,
+    #[serde(deserialize_with = "or_default")]
+    container_name: String,
 }
 
 /// Runs one round for one autoscaler.
@@ -71,36 +82,43 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
     let settings = &controller.settings;
     let spec = &autoscaler.spec;
     let standby = controller.standby.reason();
-    let conflict = conflict(&controller, &autoscaler);
+    let conflict = hpa_conflict(&controller, &autoscaler);
     match (&standby, &conflict) {
         (Some(reason), _) => controller.warn(&autoscaler, "Standby", reason.clone()),
-        (None, Some(conflict)) => controller.warn(&autoscaler, CONFLICT, conflict.clone()),
+        (None, Some(conflict)) => controller.warn(&autoscaler, HPA_CONFLICT, conflict.clone()),
         (None, None) => {}
     }
     if standby.is_some() || !spec.uses_default_recommender() {
         controller.histories.lock().remove(&key);
         return Ok(Some(settings.recommender_interval));
     }
-    if controller.histories.lock().get(&key).is_none_or(|(uid, _)| *uid != autoscaler.metadata.uid)
+    if controller
+        .histories
+        .lock()
+        .get(&key)
+        .is_none_or(|entry| entry.uid != autoscaler.metadata.uid)
     {
         let history = read_checkpoints(&controller, &autoscaler).await?;
-        controller.histories.lock().insert(key.clone(), (autoscaler.metadata.uid.clone(), history));
+        controller.histories.lock().insert(
+            key.clone(),
+            AutoscalerHistory { uid: autoscaler.metadata.uid.clone(), history },
+        );
     }
 
-    let pods = pods::of_target(context, &autoscaler);
+    let pods = pods::list_target_pods(context, &autoscaler);
     // OOM kills are recorded even while metrics are unavailable.
     let metrics = read_metrics(&controller, &key.namespace, &pods).await;
     let observations = observations(&pods, metrics.as_deref().unwrap_or_default());
     let now = Timestamp::now();
     let (recommendations, checkpoints) = {
         let mut histories = controller.histories.lock();
-        let Some((_, history)) = histories.get_mut(&key) else {
+        let Some(AutoscalerHistory { history, .. }) = histories.get_mut(&key) else {
             return Ok(Some(settings.recommender_interval));
         };
         let expired = history::record(history, &observations, spec, settings, now);
         let observed = history.iter().filter(|(_, usage)| !usage.instances.is_empty());
         let stored =
-            observed.map(|(name, usage)| (name.clone(), Some(checkpoint::store(usage, settings))));
+            observed.map(|(name, usage)| (name.clone(), Some(checkpoint::save(usage, settings))));
         let checkpoints: Vec<_> =
             stored.chain(expired.into_iter().map(|name| (name, None))).collect();
         (estimate::recommend(history, spec, settings), checkpoints)
@@ -121,7 +139,7 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
             format!("Cannot read pod metrics: {error}"),
         );
     }
-    let status = status(&autoscaler, &recommendations, !pods.is_empty(), conflict, now);
+    let status = desired_status(&autoscaler, &recommendations, !pods.is_empty(), conflict, now);
     let metadata = autoscaler.metadata.clone();
     let meta = Meta {
         name: metadata.name,
@@ -160,7 +178,7 @@ fn observations(pods: &[Arc<Pod>], metrics: &[PodMetrics]) -> Vec<Observation> {
         });
         let statuses =
             pod.status.container_statuses.iter().filter(|status| status.name == container.name);
-        let exits = statuses.flat_map(|status| {
+        let terminations = statuses.flat_map(|status| {
             status.state.terminated.iter().chain(status.last_state.terminated.as_deref())
         });
         let request = container
@@ -169,12 +187,12 @@ fn observations(pods: &[Arc<Pod>], metrics: &[PodMetrics]) -> Vec<Observation> {
             .get("memory")
             .and_then(|request| Resource::Memory.parse(&json!(request)));
         Observation {
-            pod: pod.metadata.uid.clone(),
+            pod_uid: pod.metadata.uid.clone(),
             container: container.name.clone(),
             memory_request: request.unwrap_or(0),
-            oom_kill: exits
-                .filter(|exit| exit.reason == "OOMKilled")
-                .filter_map(|exit| exit.finished_at)
+            oom_kill: terminations
+                .filter(|terminated| terminated.reason == "OOMKilled")
+                .filter_map(|terminated| terminated.finished_at)
                 .max(),
             sample,
         }
@@ -186,7 +204,7 @@ fn observations(pods: &[Arc<Pod>], metrics: &[PodMetrics]) -> Vec<Observation> {
 
 /// Describes a HorizontalPodAutoscaler that scales the same workload on a resource whose requests
 /// this autoscaler changes.
-fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> {
+fn hpa_conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> {
     let spec = &autoscaler.spec;
     let target = &autoscaler.spec.target_ref;
     if spec.update_policy.update_mode == UpdateMode::Off {
@@ -194,20 +212,22 @@ fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> 
     }
     let recommendations = autoscaler.recommendations();
     let is_scaled = |container: &str, resource: &str| {
-        let own = recommendations
-            .iter()
-            .filter(|one| container.is_empty() || one.container_name == container);
-        own.flat_map(|one| one.target.entries()).any(|(scaled, _)| scaled.name() == resource)
+        let matching = recommendations.iter().filter(|recommendation| {
+            container.is_empty() || recommendation.container_name == container
+        });
+        matching
+            .flat_map(|recommendation| recommendation.target.entries())
+            .any(|(scaled, _)| scaled.name() == resource)
     };
     controller.context.autoscalers.in_namespace(&autoscaler.metadata.namespace).iter().find_map(
-        |horizontal| {
-            let name = &horizontal.metadata.name;
-            let other = &horizontal.spec.scale_target_ref;
-            let metrics = horizontal
+        |hpa| {
+            let name = &hpa.metadata.name;
+            let hpa_target = &hpa.spec.scale_target_ref;
+            let metrics = hpa
                 .spec
                 .metrics
                 .iter()
-                .filter(|_| other.kind == target.kind && other.name == target.name);
+                .filter(|_| hpa_target.kind == target.kind && hpa_target.name == target.name);
             let mut metrics = metrics.filter_map(|metric| {
                 metric.resource.as_ref().or(metric.container_resource.as_ref())
             });
@@ -218,7 +238,7 @@ fn conflict(controller: &Controller, autoscaler: &Autoscaler) -> Option<String> 
     )
 }
 
-fn status(
+fn desired_status(
     autoscaler: &Autoscaler,
     recommendations: &[Recommendation],
     has_pods: bool,
@@ -244,7 +264,7 @@ fn status(
     let invalid = (!errors.is_empty())
         .then(|| format!("Recommendations are not applied: {}", errors.join("; ")));
     for (kind, message) in
-        [("NoPodsMatched", no_pods), ("ConfigUnsupported", invalid), (CONFLICT, conflict)]
+        [("NoPodsMatched", no_pods), ("ConfigUnsupported", invalid), (HPA_CONFLICT, conflict)]
     {
         match message {
             Some(message) => {
@@ -270,19 +290,16 @@ async fn read_checkpoints(
         // name.
         let is_stale =
             stored.metadata.owner_references.iter().any(|owner| owner.uid != metadata.uid);
-        if stored.spec["vpaObjectName"] != metadata.name || is_stale {
+        if stored.spec.vpa_object_name != metadata.name || is_stale {
             return;
         }
         match checkpoint::restore(&stored.status, now) {
-            Ok(usage) => drop(history.insert(
-                stored.spec["containerName"].as_str().unwrap_or_default().to_owned(),
-                usage,
-            )),
+            Ok(usage) => drop(history.insert(stored.spec.container_name, usage)),
             Err(error) => {
                 controller.warn(
                     autoscaler,
                     "InvalidCheckpoint",
-                    format!("Ignoring checkpoint {}: {error}", stored.metadata.name),
+                    format!("Ignoring checkpoint {}: {error:#}", stored.metadata.name),
                 );
             }
         }

@@ -61,7 +61,7 @@ pub struct ResourceSettings {
 }
 
 impl Settings {
-    pub(super) fn of(&self, resource: Resource) -> &ResourceSettings {
+    pub(super) fn for_resource(&self, resource: Resource) -> &ResourceSettings {
         match resource {
             Resource::Cpu => &self.cpu,
             Resource::Memory => &self.memory,
@@ -69,7 +69,7 @@ impl Settings {
     }
 
     /// Returns a copy of the settings with the overrides from a container's policy applied.
-    pub(super) fn with(&self, policy: &ContainerPolicy) -> Self {
+    pub(super) fn with_overrides(&self, policy: &ContainerPolicy) -> Self {
         let interval = policy
             .memory_aggregation_interval_seconds
             .map(|seconds| Duration::from_secs(seconds.max(1).into()));

@@ -9,11 +9,12 @@ use kontiki_api::resources::CONFIG_MAPS;
 use kontiki_client::{DeleteOptions, reflector::ObjectKey};
 use kontiki_vpa::STANDBY_CONFIG_MAP;
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{Context, Controller};
 use crate::{
-    model::Workload,
+    model::{Workload, or_default},
     run::{Queue, ReconcileResult, ignore_not_found},
 };
 
@@ -57,31 +58,39 @@ impl Standby {
     }
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Container {
+    #[serde(deserialize_with = "or_default")]
+    image: String,
+    #[serde(deserialize_with = "or_default")]
+    command: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    args: Vec<String>,
+}
+
 /// Whether a Deployment runs an upstream VPA component. A recommender with a non-default
 /// `--recommender-name` does not count, because it serves only the autoscalers that select it.
 fn is_upstream_component(deployment: &Workload) -> bool {
-    let mut containers =
-        deployment.spec.template["spec"]["containers"].as_array().into_iter().flatten();
-    let is_component = |container: &Value| {
-        let repository =
-            container["image"].as_str().unwrap_or_default().rsplit('/').next().unwrap_or_default();
+    let containers = Vec::<Container>::deserialize(&deployment.spec.template["spec"]["containers"])
+        .unwrap_or_default();
+    let is_component = |container: &Container| {
+        let repository = container.image.rsplit('/').next().unwrap_or_default();
         let image = IMAGES.into_iter().find(|image| repository.starts_with(image));
         image.is_some_and(|image| {
             image != RECOMMENDER || recommender_name(container).is_none_or(|name| name == "default")
         })
     };
-    deployment.spec.replicas > 0 && containers.any(is_component)
+    deployment.spec.replicas > 0 && containers.iter().any(is_component)
 }
 
-fn recommender_name(container: &Value) -> Option<&str> {
-    let words = ["command", "args"]
-        .into_iter()
-        .filter_map(|field| container[field].as_array())
-        .flatten()
-        .filter_map(Value::as_str);
-    words
-        .flat_map(|word| word.splitn(2, '='))
-        .skip_while(|word| word.trim_start_matches('-') != "recommender-name")
+fn recommender_name(container: &Container) -> Option<&str> {
+    container
+        .command
+        .iter()
+        .chain(&container.args)
+        .flat_map(|argument| argument.splitn(2, '='))
+        .skip_while(|token| token.trim_start_matches('-') != "recommender-name")
         .nth(1)
 }
 
@@ -102,7 +111,7 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
         }
         return Ok(None);
     };
-    let wanted = json!({
+    let desired = json!({
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": { "name": name },
@@ -110,11 +119,11 @@ pub(super) async fn reconcile(controller: Arc<Controller>, _: ObjectKey) -> Reco
     });
     match current {
         None => {
-            client.create::<()>(CONFIG_MAPS, namespace, &wanted).await?;
+            client.create::<()>(CONFIG_MAPS, namespace, &desired).await?;
             tracing::info!("{reason}");
         }
-        Some(current) if current["data"] != wanted["data"] => {
-            client.update::<()>(CONFIG_MAPS, namespace, name, &wanted).await?;
+        Some(current) if current["data"] != desired["data"] => {
+            client.update::<()>(CONFIG_MAPS, namespace, name, &desired).await?;
         }
         Some(_) => {}
     }

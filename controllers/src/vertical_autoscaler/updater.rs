@@ -27,30 +27,38 @@ use serde_json::{Value, json};
 use super::{
     Controller,
     budget::Budget,
-    plan::{self, Method, Pod, Update},
+    plan::{self, Pod, Update, UpdateMethod},
     pods,
 };
 use crate::run::ReconcileResult;
 
 /// How long evictions pause after a replacement pod did not get the recommended resources. The
 /// pause ends early if the recommendation or the autoscaler's spec changes.
-const EVICTION_PAUSE: Duration = Duration::from_hours(1);
+const EVICTION_BACKOFF: Duration = Duration::from_hours(1);
 
 /// An autoscaler's most recent eviction. The updater uses it to detect that replacement pods do not
 /// get the recommended resources.
 pub struct LastEviction {
     at: Instant,
-    /// The autoscaler's generation and recommended targets at the time of the eviction.
-    recommendation: (i64, Vec<Amounts>),
+    /// The recommendation at the time of the eviction.
+    recommendation: RecommendationSnapshot,
     /// UIDs of the pods that existed at the time of the eviction. Any other pod was admitted later.
     pods: HashSet<String>,
 }
 
-fn recommendation(autoscaler: &Autoscaler) -> (i64, Vec<Amounts>) {
-    (
-        autoscaler.metadata.generation,
-        autoscaler.recommendations().iter().map(|one| one.target).collect(),
-    )
+#[derive(PartialEq)]
+struct RecommendationSnapshot {
+    /// The autoscaler's generation.
+    generation: i64,
+    /// The recommended target of each container.
+    targets: Vec<Amounts>,
+}
+
+fn recommendation(autoscaler: &Autoscaler) -> RecommendationSnapshot {
+    RecommendationSnapshot {
+        generation: autoscaler.metadata.generation,
+        targets: autoscaler.recommendations().iter().map(|container| container.target).collect(),
+    }
 }
 
 /// Runs one round for one autoscaler.
@@ -78,7 +86,7 @@ pub(super) async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> Re
             budgets: HashMap::new(),
             quotas: None,
             has_restarted: false,
-            unsized_replacement: unsized_replacement(&controller, &autoscaler, &updates),
+            unadjusted_replacement: unadjusted_replacement(&controller, &autoscaler, &updates),
             warnings: HashMap::new(),
         };
         for update in &updates {
@@ -108,42 +116,44 @@ async fn controlled_pods(
 ) -> Result<Vec<Pod>, Error> {
     let context = &controller.context;
     let metadata = &autoscaler.metadata;
-    let cached = pods::of_target(context, autoscaler);
+    let cached = pods::list_target_pods(context, autoscaler);
     if cached.is_empty() {
         return Ok(Vec::new());
     }
     let params =
         ListParams { label_selector: pods::common_labels(&cached), ..ListParams::default() };
-    let mut listed = context.client().list::<Pod>(PODS, &metadata.namespace, &params).await?.items;
-    let all = controller.autoscalers.in_namespace(&metadata.namespace);
-    listed.retain(|pod| {
+    let mut live_pods =
+        context.client().list::<Pod>(PODS, &metadata.namespace, &params).await?.items;
+    let autoscalers = controller.autoscalers.in_namespace(&metadata.namespace);
+    live_pods.retain(|pod| {
         let owners = pods::owners(context, &pod.metadata);
-        let Some(chosen) = target::controlling(all.iter().map(Arc::as_ref), &owners) else {
+        let Some(controlling) = target::controlling(autoscalers.iter().map(Arc::as_ref), &owners)
+        else {
             return false;
         };
-        let is_own = chosen.metadata.uid == metadata.uid;
-        if !is_own && autoscaler.spec.target_ref.is_among(&owners) {
+        let is_controlled = controlling.metadata.uid == metadata.uid;
+        if !is_controlled && autoscaler.spec.target_ref.is_among(&owners) {
             let message = format!(
                 "The older VerticalPodAutoscaler {} controls the same pods",
-                chosen.metadata.name
+                controlling.metadata.name
             );
             controller.warn(autoscaler, "TargetConflict", message);
         }
-        is_own && pod.is_active()
+        is_controlled && pod.is_active()
     });
-    Ok(listed)
+    Ok(live_pods)
 }
 
 /// The name of a pod that was admitted after the last eviction and already needs an update,
 /// although the recommendation has not changed.
-fn unsized_replacement(
+fn unadjusted_replacement(
     controller: &Controller,
     autoscaler: &Autoscaler,
     updates: &[Update<'_>],
 ) -> Option<String> {
     let evictions = controller.evictions.lock();
     let last = evictions.get(&super::key(autoscaler))?;
-    if last.at.elapsed() >= EVICTION_PAUSE || last.recommendation != recommendation(autoscaler) {
+    if last.at.elapsed() >= EVICTION_BACKOFF || last.recommendation != recommendation(autoscaler) {
         return None;
     }
     updates
@@ -164,7 +174,7 @@ struct Round<'a> {
     /// evicted pod whose requests grow.
     quotas: Option<Vec<Value>>,
     has_restarted: bool,
-    unsized_replacement: Option<String>,
+    unadjusted_replacement: Option<String>,
     /// The first warning of each reason.
     warnings: HashMap<&'static str, String>,
 }
@@ -172,10 +182,10 @@ struct Round<'a> {
 impl Round<'_> {
     async fn apply(&mut self, update: &Update<'_>) -> Result<(), Error> {
         let pod = update.pod;
-        if update.method == Method::Evict {
+        if update.method == UpdateMethod::Evict {
             return self.evict(update).await;
         }
-        let restarts = update.method == Method::ResizeWithRestart;
+        let restarts = update.method == UpdateMethod::ResizeWithRestart;
         if restarts {
             // A dry-run eviction checks the PodDisruptionBudget without consuming it, so only one
             // restart is allowed per round.
@@ -206,7 +216,7 @@ impl Round<'_> {
             Ok(_) => {
                 if restarts {
                     self.has_restarted = true;
-                    self.budget(pod).spend(pod);
+                    self.budget(pod).record_disruption(pod);
                 }
                 self.record(
                     &pod_reference(pod),
@@ -229,7 +239,7 @@ impl Round<'_> {
     async fn evict(&mut self, update: &Update<'_>) -> Result<(), Error> {
         let pod = update.pod;
         let name = &update.pod.metadata.name;
-        if let Some(replacement) = self.unsized_replacement.clone() {
+        if let Some(replacement) = self.unadjusted_replacement.clone() {
             let causes =
                 "check the VerticalPodAutoscaler admission plugin, mutating webhooks and quotas";
             self.warn(
@@ -243,7 +253,7 @@ impl Round<'_> {
         if !self.may_disrupt(pod) {
             return Ok(());
         }
-        if update.grows()
+        if update.increases_request()
             && let Err(reason) = self.charge_replacement(update).await?
         {
             self.warn(
@@ -255,7 +265,7 @@ impl Round<'_> {
             return Ok(());
         }
         self.request_eviction(pod, &[]).await?;
-        self.budget(pod).spend(pod);
+        self.budget(pod).record_disruption(pod);
         let pods = self.pods.iter().map(|pod| pod.metadata.uid.clone()).collect();
         let last = LastEviction {
             at: Instant::now(),
@@ -296,11 +306,11 @@ impl Round<'_> {
     }
 
     /// Charges the quotas for the replacement pod's full resources, because the evicted pod still
-    /// counts towards quota until it has terminated.
+    /// counts towards quota until it has terminated. The inner error is a quota's rejection.
     async fn charge_replacement(
         &mut self,
         update: &Update<'_>,
-    ) -> Result<Result<(), String>, Error> {
+    ) -> Result<anyhow::Result<()>, Error> {
         let client = self.controller.context.client();
         let metadata = &update.pod.metadata;
         if self.quotas.is_none() {
@@ -321,7 +331,7 @@ impl Round<'_> {
         }
         let mut replacement = json!({ "spec": pod["spec"].take() });
         sizing::apply(&mut replacement, &update.sizes);
-        Ok(quota::charge(quotas, &replacement, Timestamp::now()))
+        Ok(quota::charge(quotas, &replacement, Timestamp::now()).map_err(anyhow::Error::msg))
     }
 
     fn may_disrupt(&mut self, pod: &Pod) -> bool {

@@ -27,7 +27,7 @@ impl fmt::Display for DataSource {
 
 /// Why no volume is provisioned for a claim with this data source.
 #[derive(Debug, thiserror::Error)]
-pub enum Refusal {
+pub enum UnsupportedDataSource {
     #[error("the data source {0} is in another namespace, which is not supported")]
     OtherNamespace(DataSource),
     #[error(
@@ -39,7 +39,7 @@ pub enum Refusal {
 
 /// Returns `None` if the claim has no data source, or if the class's external provisioner is
 /// responsible for it.
-pub fn refusal(claim: &Claim, class: &StorageClass) -> Option<Refusal> {
+pub fn find_unsupported(claim: &Claim, class: &StorageClass) -> Option<UnsupportedDataSource> {
     let source = claim.spec.data_source_ref.as_ref()?;
     // A provisioner that does not know the field would ignore the source, or use an object of that
     // name in the claim's namespace.
@@ -48,11 +48,11 @@ pub fn refusal(claim: &Claim, class: &StorageClass) -> Option<Refusal> {
         .as_ref()
         .is_some_and(|namespace| !namespace.is_empty() && *namespace != claim.metadata.namespace)
     {
-        return Some(Refusal::OtherNamespace(source.clone()));
+        return Some(UnsupportedDataSource::OtherNamespace(source.clone()));
     }
-    [local::NAME, NO_PROVISIONER]
+    [local::PROVISIONER_NAME, NO_PROVISIONER]
         .contains(&class.provisioner.as_str())
-        .then(|| Refusal::CannotCopy(source.clone()))
+        .then(|| UnsupportedDataSource::CannotCopy(source.clone()))
 }
 
 #[cfg(test)]
@@ -87,9 +87,12 @@ mod tests {
 
     #[test]
     fn claim_with_unsupported_data_source_stays_pending_with_a_warning() {
-        for (provisioner, namespace) in
-            [(local::NAME, ""), (NO_PROVISIONER, ""), ("", ""), ("example.com/disk", "other")]
-        {
+        for (provisioner, namespace) in [
+            (local::PROVISIONER_NAME, ""),
+            (NO_PROVISIONER, ""),
+            ("", ""),
+            ("example.com/disk", "other"),
+        ] {
             let step = step(provisioner, namespace, &Value::Null);
             let names_source =
                 |message: &str| message.contains("PersistentVolumeClaim \"original\"");
@@ -107,6 +110,6 @@ mod tests {
             ClaimStep::Provision("example.com/disk".to_owned())
         );
         let populated = json!({"namespace": "n", "name": "clone"});
-        assert_eq!(step(local::NAME, "", &populated), ClaimStep::Bind("v".to_owned()));
+        assert_eq!(step(local::PROVISIONER_NAME, "", &populated), ClaimStep::Bind("v".to_owned()));
     }
 }

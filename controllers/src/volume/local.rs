@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use anyhow::bail;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::Method;
@@ -19,11 +20,11 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Claim, StorageClass, Volume,
-    binder::PROVISIONER,
-    binding::{PROVISIONED_BY, SELECTED_NODE, quantity},
+    Claim, ReclaimPolicy, StorageClass, Volume, VolumeMode, VolumePhase,
+    binder::PROVISIONER_ANNOTATIONS,
+    binding::{PROVISIONED_BY, SELECTED_NODE},
     data_source,
-    protection::{protect, write},
+    protection::{desired_finalizers, patch_finalizers},
 };
 use crate::{
     conditional_write::{delete_options_for_version, write_status},
@@ -38,13 +39,11 @@ context!(Context reads claims, volumes, storage_classes, nodes);
 context!(VolumeContext reads volumes, claims, nodes);
 
 /// The provisioner name to use in a StorageClass.
-pub const NAME: &str = "kontiki.io/local";
+pub const PROVISIONER_NAME: &str = "kontiki.io/local";
 /// Finalizer that blocks the removal of a PV until its directory is deleted.
 const FINALIZER: &str = "kontiki.io/local-volume";
 /// The node label used in a volume's node affinity.
-const HOST: &str = "kubernetes.io/hostname";
-/// The access modes that a single-node volume supports.
-const ACCESS_MODES: [&str; 2] = ["ReadWriteOnce", "ReadWriteOncePod"];
+const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// Starts the provisioner.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
@@ -60,56 +59,58 @@ pub fn start_volumes(
 ) -> BoxFuture<'static, ()> {
     let queue = run::queue("local_volume_deleter");
     run::enqueue_changed(&context.volumes, &queue);
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let caches = Arc::clone(context);
+    let work_queue = Arc::clone(&queue);
     context.claims.on_old_and_new(move |claim| {
-        all.volumes
+        caches
+            .volumes
             .for_claim(&claim.metadata)
             .iter()
-            .for_each(|volume| add.add(volume.metadata.key()));
+            .for_each(|volume| work_queue.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "local_volume_deleter", cancel, reconcile_volume)
 }
 
 /// Builds the PV for a claim, without its path. The error explains why the claim is unsupported.
-fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value, String> {
+fn build_persistent_volume(
+    claim: &Claim,
+    class: &StorageClass,
+    node: &Node,
+) -> anyhow::Result<Value> {
     let meta = &claim.metadata;
     let spec = &claim.spec;
-    if let Some(mode) = spec.access_modes.iter().find(|mode| !ACCESS_MODES.contains(&mode.as_str()))
-    {
-        return Err(format!(
-            "a local directory cannot be mounted {mode}, only {}",
-            ACCESS_MODES.join(" or ")
-        ));
+    if let Some(mode) = spec.access_modes.iter().find(|mode| !mode.is_single_node()) {
+        bail!("a local directory cannot be mounted {mode}, only ReadWriteOnce or ReadWriteOncePod");
     }
-    if spec.volume_mode == "Block" {
-        return Err(
-            "a local directory is not a block device: volumeMode must be Filesystem".to_owned()
-        );
+    if spec.volume_mode == VolumeMode::Block {
+        bail!("a local directory is not a block device: volumeMode must be Filesystem");
     }
     if spec.selector.is_some() {
-        return Err("claim Selector is not supported".to_owned());
+        bail!("claim Selector is not supported");
     }
-    if let Some(refusal) = data_source::refusal(claim, class) {
-        return Err(refusal.to_string());
+    if let Some(error) = data_source::find_unsupported(claim, class) {
+        return Err(error.into());
     }
-    let host = if node.metadata.label(HOST).is_empty() {
+    let host = if node.metadata.label(HOSTNAME_LABEL).is_empty() {
         &node.metadata.name
     } else {
-        node.metadata.label(HOST)
+        node.metadata.label(HOSTNAME_LABEL)
     };
-    let here = json!({ "key": HOST, "operator": "In", "values": [host] });
+    let node_requirement = json!({ "key": HOSTNAME_LABEL, "operator": "In", "values": [host] });
     Ok(json!({
         "apiVersion": "v1",
         "kind": "PersistentVolume",
         "metadata": {
             "name": format!("pvc-{}", meta.uid),
-            "annotations": { PROVISIONED_BY: NAME, NODE_ANNOTATION: node.metadata.name },
+            "annotations": {
+                PROVISIONED_BY: PROVISIONER_NAME,
+                NODE_ANNOTATION: node.metadata.name,
+            },
             "finalizers": [FINALIZER],
         },
         "spec": {
             "accessModes": spec.access_modes,
-            "capacity": { "storage": spec.resources["requests"]["storage"] },
+            "capacity": { "storage": spec.resources.requests.storage },
             "claimRef": {
                 "apiVersion": "v1",
                 "kind": "PersistentVolumeClaim",
@@ -118,7 +119,7 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
                 "uid": meta.uid,
             },
             "nodeAffinity": {
-                "required": { "nodeSelectorTerms": [{ "matchExpressions": [here] }] },
+                "required": { "nodeSelectorTerms": [{ "matchExpressions": [node_requirement] }] },
             },
             "persistentVolumeReclaimPolicy": class.reclaim_policy,
             "storageClassName": class.metadata.name,
@@ -129,16 +130,15 @@ fn volume_for(claim: &Claim, class: &StorageClass, node: &Node) -> Result<Value,
 
 /// The new capacity if a claim requests an expansion. Nothing needs resizing, because a directory
 /// is limited only by its disk.
-fn grown(claim: &Claim, volume: &Volume) -> Option<Value> {
-    let wanted = &claim.spec.resources["requests"];
-    let is_ours =
-        volume.metadata.annotation(PROVISIONED_BY) == NAME && claim.status["phase"] == "Bound";
-    (is_ours && quantity(wanted) > quantity(&claim.status["capacity"]))
-        .then(|| json!({ "storage": wanted["storage"] }))
+fn expanded_capacity(claim: &Claim, volume: &Volume) -> Option<Value> {
+    let is_local =
+        volume.metadata.annotation(PROVISIONED_BY) == PROVISIONER_NAME && claim.is_bound();
+    (is_local && claim.requested_storage() > claim.capacity())
+        .then(|| json!({ "storage": claim.spec.resources.requests.storage }))
 }
 
-async fn grow(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
-    let Some(capacity) = grown(claim, volume) else { return Ok(()) };
+async fn expand(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), Error> {
+    let Some(capacity) = expanded_capacity(claim, volume) else { return Ok(()) };
     let patch = Patch::Merge(
         json!({ "metadata": { "uid": volume.metadata.uid }, "spec": { "capacity": capacity } }),
     );
@@ -146,18 +146,18 @@ async fn grow(context: &Context, claim: &Claim, volume: &Volume) -> Result<(), E
         .client()
         .patch::<()>(PERSISTENT_VOLUMES, "", &volume.metadata.name, None, patch)
         .await?;
-    let want = json!({ "capacity": capacity });
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &want).await
+    let status = json!({ "capacity": capacity });
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &status).await
 }
 
 async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let Some(claim) = context.claims.get(&key.namespace, &key.name) else { return Ok(None) };
     if let Some(volume) = context.volumes.get("", &claim.spec.volume_name) {
-        return grow(&context, &claim, &volume).await.map(|()| None);
+        return expand(&context, &claim, &volume).await.map(|()| None);
     }
     let meta = &claim.metadata;
     let name = format!("pvc-{}", claim.metadata.uid);
-    let is_waiting = meta.annotation(PROVISIONER[0]) == NAME
+    let is_waiting = meta.annotation(PROVISIONER_ANNOTATIONS[0]) == PROVISIONER_NAME
         && claim.spec.volume_name.is_empty()
         && !meta.is_terminating();
     let class = claim
@@ -169,20 +169,20 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
     else {
         return Ok(None);
     };
-    let tell = |type_, reason: &str, words: String| {
+    let record_event = |type_, reason: &str, message: String| {
         context.recorder.by("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUME_CLAIMS),
             type_,
             reason,
-            words,
+            message,
         );
     };
     let fail = |error: &str| {
-        let words = format!(
+        let message = format!(
             "failed to provision volume with StorageClass \"{}\": {error}",
             class.metadata.name
         );
-        tell(EventType::Warning, "ProvisioningFailed", words);
+        record_event(EventType::Warning, "ProvisioningFailed", message);
     };
     if !meta.annotations.contains_key(SELECTED_NODE) {
         fail(
@@ -197,16 +197,16 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
             .is_some_and(|ready| ready.status == ConditionStatus::True)
     }) else {
         fail(&format!("node {:?} is not ready", meta.annotation(SELECTED_NODE)));
-        return refuse_node(&context, &claim).await;
+        return reschedule(&context, &claim).await;
     };
-    let mut volume = match volume_for(&claim, &class, &node) {
+    let mut volume = match build_persistent_volume(&claim, &class, &node) {
         Ok(volume) => volume,
-        Err(reason) => {
-            fail(&reason);
+        Err(error) => {
+            fail(&format!("{error:#}"));
             return Ok(None);
         }
     };
-    tell(
+    record_event(
         EventType::Normal,
         "Provisioning",
         format!("External provisioner is provisioning volume for claim \"{key}\""),
@@ -217,8 +217,8 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
             fail(&error.to_string());
             // If the node returned an error, reschedule: another node may succeed. If it was
             // unreachable, retry.
-            let answers = error.status().is_some_and(|status| status.code != 503);
-            return if answers { refuse_node(&context, &claim).await } else { Err(error) };
+            let node_responded = error.status().is_some_and(|status| status.code != 503);
+            return if node_responded { reschedule(&context, &claim).await } else { Err(error) };
         }
     };
     volume["spec"]["local"] = json!({ "path": path });
@@ -231,7 +231,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
     }
     // Wait for the PV to reach the cache, or the next reconcile would provision the volume again.
     wait_for_cache(|| context.volumes.get("", &name).is_some()).await;
-    tell(
+    record_event(
         EventType::Normal,
         "ProvisioningSucceeded",
         format!("Successfully provisioned volume {name}"),
@@ -240,7 +240,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
 }
 
 /// Removes the selected-node annotation, so that the scheduler chooses a node again.
-async fn refuse_node(context: &Context, claim: &Claim) -> ReconcileResult {
+async fn reschedule(context: &Context, claim: &Claim) -> ReconcileResult {
     let meta = &claim.metadata;
     let patch = Patch::Merge(
         json!({ "metadata": { "uid": meta.uid, "annotations": { SELECTED_NODE: null } } }),
@@ -261,10 +261,10 @@ async fn create_directory(context: &Context, node: &Node, volume: &str) -> Resul
         return Ok(format!("/simulated/{volume}").into());
     }
     let path = directory_url(&node.metadata.name, volume);
-    let answer = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
-    let made: Value = serde_json::from_slice(&answer)
+    let response = context.client().request(Method::POST, path.clone(), "", Bytes::new()).await?;
+    let directory: Value = serde_json::from_slice(&response)
         .map_err(|error| Error::Decode { path, message: error.to_string() })?;
-    Ok(made["path"].clone())
+    Ok(directory["path"].clone())
 }
 
 fn is_simulated(node: &Node) -> bool {
@@ -285,18 +285,18 @@ enum Step {
     Delete,
     /// The PV is terminating and unbound. Delete its directory unless it is retained, then remove
     /// the finalizer.
-    Finalize { directory_url: bool },
+    Finalize { deletes_directory: bool },
 }
 
-fn step(volume: &Volume) -> Step {
+fn next_step(volume: &Volume) -> Step {
     let meta = &volume.metadata;
-    let phase = &volume.status["phase"];
-    let is_passing = volume.spec.persistent_volume_reclaim_policy == "Delete";
+    let phase = volume.phase();
+    let has_delete_policy = volume.spec.persistent_volume_reclaim_policy == ReclaimPolicy::Delete;
     match meta.is_terminating() {
-        _ if meta.annotation(PROVISIONED_BY) != NAME => Step::Keep,
-        false if is_passing && phase == "Released" => Step::Delete,
-        true if phase != "Bound" && meta.has_finalizer(FINALIZER) => {
-            Step::Finalize { directory_url: is_passing }
+        _ if meta.annotation(PROVISIONED_BY) != PROVISIONER_NAME => Step::Keep,
+        false if has_delete_policy && phase == Some(VolumePhase::Released) => Step::Delete,
+        true if phase != Some(VolumePhase::Bound) && meta.has_finalizer(FINALIZER) => {
+            Step::Finalize { deletes_directory: has_delete_policy }
         }
         _ => Step::Keep,
     }
@@ -305,13 +305,15 @@ fn step(volume: &Volume) -> Step {
 /// Whether a volume's claim is deleted or bound elsewhere. The phase is not enough: it stays
 /// `Released` briefly after the volume is freed or reassigned.
 fn is_released(context: &VolumeContext, volume: &Volume) -> bool {
-    let Some(held) = volume.spec.claim_ref.as_ref().filter(|held| !held.uid.is_empty()) else {
+    let Some(claim_ref) =
+        volume.spec.claim_ref.as_ref().filter(|claim_ref| !claim_ref.uid.is_empty())
+    else {
         return false;
     };
     let claim = context
         .claims
-        .get(&held.namespace, &held.name)
-        .filter(|claim| claim.metadata.uid == held.uid);
+        .get(&claim_ref.namespace, &claim_ref.name)
+        .filter(|claim| claim.metadata.uid == claim_ref.uid);
     claim.is_none_or(|claim| {
         !claim.spec.volume_name.is_empty() && claim.spec.volume_name != volume.metadata.name
     })
@@ -320,7 +322,7 @@ fn is_released(context: &VolumeContext, volume: &Volume) -> bool {
 async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> ReconcileResult {
     let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
     let meta = &volume.metadata;
-    match step(&volume) {
+    match next_step(&volume) {
         Step::Keep => Ok(None),
         Step::Delete if !is_released(&context, &volume) => Ok(None),
         Step::Delete => {
@@ -331,13 +333,18 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
             )
             .map(|()| None)
         }
-        Step::Finalize { directory_url } => {
-            if directory_url {
+        Step::Finalize { deletes_directory } => {
+            if deletes_directory {
                 delete_directory(&context, &volume).await?;
             }
-            write(&context, PERSISTENT_VOLUMES, meta, protect(meta, FINALIZER, false))
-                .await
-                .map(|()| None)
+            patch_finalizers(
+                &context,
+                PERSISTENT_VOLUMES,
+                meta,
+                desired_finalizers(meta, FINALIZER, false),
+            )
+            .await
+            .map(|()| None)
         }
     }
 }
@@ -354,12 +361,12 @@ async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<()
         .request(Method::DELETE, directory_url(node, &meta.name), "", Bytes::new())
         .await;
     response.map(drop).inspect_err(|error| {
-        let words = format!("cannot delete the directory on node {node}, will retry: {error}");
+        let message = format!("cannot delete the directory on node {node}, will retry: {error}");
         context.recorder.by("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUMES),
             EventType::Warning,
             "VolumeFailedDelete",
-            words,
+            message,
         );
     })
 }
@@ -382,9 +389,9 @@ mod tests {
             "apiVersion": "storage.k8s.io/v1",
             "kind": "StorageClass",
             "metadata": {"name": "local"},
-            "provisioner": NAME,
+            "provisioner": PROVISIONER_NAME,
         });
-        let annotations = json!({PROVISIONER[0]: NAME, SELECTED_NODE: "a"});
+        let annotations = json!({PROVISIONER_ANNOTATIONS[0]: PROVISIONER_NAME, SELECTED_NODE: "a"});
         let claim = json!({
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
@@ -407,13 +414,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn released_volume_reassigned_to_another_claim_is_not_deleted() {
-        let is_deleted = async |held: Value| {
+        let is_deleted = async |claim_ref: Value| {
             let volume = json!({
                 "apiVersion": "v1",
                 "kind": "PersistentVolume",
                 "status": {"phase": "Released"},
-                "metadata": {"name": "v", "annotations": {PROVISIONED_BY: NAME}},
-                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": held},
+                "metadata": {"name": "v", "annotations": {PROVISIONED_BY: PROVISIONER_NAME}},
+                "spec": {"persistentVolumeReclaimPolicy": "Delete", "claimRef": claim_ref},
             });
             let claim = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": {},
                 "metadata": {"name": "c", "namespace": "n", "uid": "new"}});
@@ -439,7 +446,11 @@ mod tests {
             "apiVersion": "v1",
             "kind": "PersistentVolume",
             "status": {"phase": "Released"},
-            "metadata": {"name": "v", "uid": "u", "annotations": {PROVISIONED_BY: NAME}},
+            "metadata": {
+                "name": "v",
+                "uid": "u",
+                "annotations": {PROVISIONED_BY: PROVISIONER_NAME},
+            },
             "spec": {
                 "persistentVolumeReclaimPolicy": "Delete",
                 "claimRef": {"namespace": "n", "name": "c", "uid": "old"},
@@ -454,7 +465,7 @@ mod tests {
         assert_eq!(options["preconditions"], json!({"uid": "u", "resourceVersion": "1"}));
     }
 
-    fn made(extra: &Value) -> Result<Value, String> {
+    fn build_volume(extra: &Value) -> anyhow::Result<Value> {
         let mut spec = json!({
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "1Gi"}},
@@ -463,12 +474,12 @@ mod tests {
         let claim = json!({"metadata": {"name": "c", "namespace": "n", "uid": "u"}, "spec": spec});
         let class = json!({
             "metadata": {"name": "standard"},
-            "provisioner": NAME,
+            "provisioner": PROVISIONER_NAME,
             "reclaimPolicy": "Delete",
         });
-        let node = json!({"metadata": {"name": "a", "labels": {HOST: "a.example"}}});
+        let node = json!({"metadata": {"name": "a", "labels": {HOSTNAME_LABEL: "a.example"}}});
         let decode = serde_json::from_value::<Claim>(claim).unwrap();
-        volume_for(
+        build_persistent_volume(
             &decode,
             &serde_json::from_value(class).unwrap(),
             &serde_json::from_value(node).unwrap(),
@@ -477,7 +488,7 @@ mod tests {
 
     #[test]
     fn provisioned_volume_is_pre_bound_and_pinned_to_its_node() {
-        let volume = made(&json!({})).unwrap();
+        let volume = build_volume(&json!({})).unwrap();
         assert_eq!(
             (&volume["metadata"]["name"], &volume["spec"]["claimRef"]["uid"]),
             (&json!("pvc-u"), &json!("u"))
@@ -485,31 +496,36 @@ mod tests {
         let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
         assert_eq!(terms[0]["matchExpressions"][0]["values"], json!(["a.example"]));
         assert_eq!(volume["spec"]["capacity"]["storage"], "1Gi");
-        let refused = [
+        let unsupported = [
             json!({"accessModes": ["ReadWriteMany"]}),
             json!({"volumeMode": "Block"}),
             json!({"dataSourceRef": {"kind": "PersistentVolumeClaim", "name": "original"}}),
             json!({"selector": {"matchLabels": {"a": "b"}}}),
         ];
-        assert!(refused.iter().all(|extra| made(extra).is_err()));
+        assert!(unsupported.iter().all(|extra| build_volume(extra).is_err()));
     }
 
     #[test]
     fn a_volume_grows_with_its_claim() {
-        let claim = |wanted: &str| -> Claim {
-            let spec = json!({"resources": {"requests": {"storage": wanted}}});
+        let claim = |requested: &str| -> Claim {
+            let spec = json!({"resources": {"requests": {"storage": requested}}});
             serde_json::from_value(
                 json!({"spec": spec, "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}}),
             )
             .unwrap()
         };
-        let volume = |by: &str| -> Volume {
-            serde_json::from_value(json!({"metadata": {"annotations": {PROVISIONED_BY: by}}}))
-                .unwrap()
+        let volume = |provisioner: &str| -> Volume {
+            serde_json::from_value(
+                json!({"metadata": {"annotations": {PROVISIONED_BY: provisioner}}}),
+            )
+            .unwrap()
         };
-        assert_eq!(grown(&claim("2Gi"), &volume(NAME)), Some(json!({"storage": "2Gi"})));
-        assert_eq!(grown(&claim("1024Mi"), &volume(NAME)), None);
-        assert_eq!(grown(&claim("2Gi"), &volume("example.com/disk")), None);
+        assert_eq!(
+            expanded_capacity(&claim("2Gi"), &volume(PROVISIONER_NAME)),
+            Some(json!({"storage": "2Gi"}))
+        );
+        assert_eq!(expanded_capacity(&claim("1024Mi"), &volume(PROVISIONER_NAME)), None);
+        assert_eq!(expanded_capacity(&claim("2Gi"), &volume("example.com/disk")), None);
     }
 
     #[test]
@@ -518,7 +534,7 @@ mod tests {
             let at = deleted.then_some("2026-01-01T00:00:00Z");
             let meta = json!({
                 "name": "v",
-                "annotations": {PROVISIONED_BY: NAME},
+                "annotations": {PROVISIONED_BY: PROVISIONER_NAME},
                 "finalizers": [FINALIZER],
                 "deletionTimestamp": at,
             });
@@ -528,24 +544,24 @@ mod tests {
             )
             .unwrap()
         };
-        assert_eq!(step(&volume("Released", "Delete", false)), Step::Delete);
-        assert_eq!(step(&volume("Released", "Retain", false)), Step::Keep);
-        assert_eq!(step(&volume("Bound", "Delete", false)), Step::Keep);
+        assert_eq!(next_step(&volume("Released", "Delete", false)), Step::Delete);
+        assert_eq!(next_step(&volume("Released", "Retain", false)), Step::Keep);
+        assert_eq!(next_step(&volume("Bound", "Delete", false)), Step::Keep);
         assert_eq!(
-            step(&volume("Bound", "Delete", true)),
+            next_step(&volume("Bound", "Delete", true)),
             Step::Keep,
             "a volume that is still bound keeps its directory"
         );
         assert_eq!(
-            step(&volume("Released", "Delete", true)),
-            Step::Finalize { directory_url: true }
+            next_step(&volume("Released", "Delete", true)),
+            Step::Finalize { deletes_directory: true }
         );
         assert_eq!(
-            step(&volume("Released", "Retain", true)),
-            Step::Finalize { directory_url: false }
+            next_step(&volume("Released", "Retain", true)),
+            Step::Finalize { deletes_directory: false }
         );
         let mut others = volume("Released", "Delete", false);
         others.metadata.annotations.clear();
-        assert_eq!(step(&others), Step::Keep);
+        assert_eq!(next_step(&others), Step::Keep);
     }
 }

@@ -15,7 +15,8 @@ use kontiki_api::{
     resources::PERSISTENT_VOLUME_CLAIMS,
 };
 use kontiki_client::{Error, events::EventType, reflector::ObjectKey};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{Claim, Volume, local};
@@ -38,12 +39,24 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Why a volume's data is unavailable: the reason and message of the `VolumeLost` condition.
+struct Loss {
+    reason: &'static str,
+    message: String,
+}
+
+/// The kubelet's response to a GET of a volume's directory.
+#[derive(Deserialize)]
+struct DirectoryStatus {
+    exists: bool,
+}
+
 /// Starts the controller.
 pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("lost_volume");
     run::enqueue_changed(&context.volumes, &queue);
-    let shared = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let caches = Arc::clone(context);
+    let work_queue = Arc::clone(&queue);
     context.nodes.on_change(move |change| {
         if change.old.as_deref().map(is_ready) == change.new.as_deref().map(is_ready) {
             return;
@@ -54,12 +67,12 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         let is_on_node = |volume: &Arc<Volume>| {
             volume.metadata.annotation(NODE_ANNOTATION) == node.metadata.name
         };
-        shared
+        caches
             .volumes
             .list()
             .into_iter()
             .filter(is_on_node)
-            .for_each(|volume| add.add(volume.metadata.key()));
+            .for_each(|volume| work_queue.add(volume.metadata.key()));
     });
     run::controller(context, &queue, "lost_volume", cancel, reconcile)
 }
@@ -74,38 +87,36 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
         Some(volume.metadata.annotation(NODE_ANNOTATION)).filter(|node| !node.is_empty());
     let placement =
         Placement::new(&volume.spec.node_affinity, volume.spec.local.is_object(), provisioned_on);
-    let Some((placement, bound)) = placement.zip(volume.spec.claim_ref.as_ref()) else {
+    let Some((placement, claim_ref)) = placement.zip(volume.spec.claim_ref.as_ref()) else {
         return Ok(None);
     };
-    let again = Some(CHECK_INTERVAL);
+    let requeue_after = Some(CHECK_INTERVAL);
     let Some(claim) = context
         .claims
-        .get(&bound.namespace, &bound.name)
-        .filter(|claim| claim.metadata.uid == bound.uid)
+        .get(&claim_ref.namespace, &claim_ref.name)
+        .filter(|claim| claim.metadata.uid == claim_ref.uid)
     else {
-        return Ok(again);
+        return Ok(requeue_after);
     };
     let is_included =
         |node: &Arc<Node>| placement.includes(&node.metadata.name, &node.metadata.labels);
     let loss = match provisioned_on.and_then(|name| context.nodes.get("", name)) {
         Some(node) => {
             let Some(exists) = directory_exists(&context, &node, &key.name).await else {
-                return Ok(if is_ready(&node) { Some(RETRY_INTERVAL) } else { again });
+                return Ok(if is_ready(&node) { Some(RETRY_INTERVAL) } else { requeue_after });
             };
-            (!exists).then(|| {
-                (
-                    "DirectoryGone",
-                    format!(
-                        "the directory of volume {} is missing on node {}",
-                        key.name, node.metadata.name
-                    ),
-                )
+            (!exists).then(|| Loss {
+                reason: "DirectoryGone",
+                message: format!(
+                    "the directory of volume {} is missing on node {}",
+                    key.name, node.metadata.name
+                ),
             })
         }
         None if context.nodes.list().iter().any(is_included) => None,
-        None => Some(("NodeGone", placement.describe_loss(&key.name))),
+        None => Some(Loss { reason: "NodeGone", message: placement.describe_loss(&key.name) }),
     };
-    set_condition(&context, &claim, loss).await.map(|()| again)
+    set_condition(&context, &claim, loss).await.map(|()| requeue_after)
 }
 
 /// Queries the kubelet for a volume's directory. Returns `None` if the node is not ready, or the
@@ -120,27 +131,22 @@ async fn directory_exists(context: &Context, node: &Node, volume: &str) -> Optio
         "",
         Bytes::new(),
     );
-    serde_json::from_slice::<Value>(&tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?)
-        .ok()?["exists"]
-        .as_bool()
+    let body = tokio::time::timeout(CHECK_TIMEOUT, request).await.ok()?.ok()?;
+    serde_json::from_slice::<DirectoryStatus>(&body).ok().map(|status| status.exists)
 }
 
 /// Sets the `VolumeLost` condition to the reason and message in `loss`, or removes the condition if
 /// `loss` is `None`.
-async fn set_condition(
-    context: &Context,
-    claim: &Claim,
-    loss: Option<(&'static str, String)>,
-) -> Result<(), Error> {
+async fn set_condition(context: &Context, claim: &Claim, loss: Option<Loss>) -> Result<(), Error> {
     let mut conditions = claim.status["conditions"].as_array().cloned().unwrap_or_default();
     let previous = conditions
         .extract_if(.., |condition| condition["type"] == LOST_CONDITION)
         .last()
         .unwrap_or_default();
-    if previous["reason"].as_str() == loss.as_ref().map(|(reason, _)| *reason) {
+    if previous["reason"].as_str() == loss.as_ref().map(|loss| loss.reason) {
         return Ok(());
     }
-    if let Some((reason, message)) = loss {
+    if let Some(Loss { reason, message }) = loss {
         let now = meta::time(Timestamp::now());
         conditions.push(json!({
             "type": LOST_CONDITION,
@@ -157,7 +163,7 @@ async fn set_condition(
             message,
         );
     }
-    let wanted =
+    let status =
         json!({ "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()) });
-    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &wanted).await
+    write_status(context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, &claim.status, &status).await
 }

@@ -13,11 +13,58 @@ pub mod local;
 pub mod lost;
 pub mod protection;
 
-use serde::Deserialize;
+use kontiki_api::quantity::Quantity;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use self::data_source::DataSource;
-use crate::model::{Meta, Selector, objects};
+use crate::model::{Meta, Selector, objects, open_enum, or_default};
+
+open_enum! {
+    AccessMode { ReadWriteOnce, ReadWriteOncePod, ReadOnlyMany, ReadWriteMany }
+}
+
+open_enum! {
+    ReclaimPolicy { Retain, Delete, Recycle }
+}
+
+open_enum! {
+    VolumeMode { Filesystem, Block }
+}
+
+open_enum! {
+    VolumeBindingMode { Immediate, WaitForFirstConsumer }
+}
+
+impl AccessMode {
+    /// Whether the mode confines a volume to one node at a time.
+    fn is_single_node(&self) -> bool {
+        matches!(self, Self::ReadWriteOnce | Self::ReadWriteOncePod)
+    }
+}
+
+impl VolumeMode {
+    /// `Filesystem` if the mode is unset.
+    fn or_filesystem(&self) -> &Self {
+        if self.as_str().is_empty() { &Self::Filesystem } else { self }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumePhase {
+    Pending,
+    Available,
+    Bound,
+    Released,
+    Failed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ClaimPhase {
+    Pending,
+    Bound,
+    Lost,
+}
 
 /// A PersistentVolume.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -25,6 +72,7 @@ use crate::model::{Meta, Selector, objects};
 pub struct Volume {
     pub metadata: Meta,
     pub spec: VolumeSpec,
+    /// Untyped, because a write is skipped if its merge patch would not change this value.
     pub status: Value,
 }
 
@@ -32,26 +80,24 @@ pub struct Volume {
 #[serde(default, rename_all = "camelCase")]
 pub struct VolumeSpec {
     pub capacity: Value,
-    pub access_modes: Vec<String>,
+    pub access_modes: Vec<AccessMode>,
     /// The claim that the volume is bound or pre-bound to.
     pub claim_ref: Option<ClaimReference>,
-    /// `Retain`, `Delete` or `Recycle`.
-    pub persistent_volume_reclaim_policy: String,
+    pub persistent_volume_reclaim_policy: ReclaimPolicy,
     pub storage_class_name: String,
-    /// `Filesystem` or `Block`.
-    pub volume_mode: String,
+    pub volume_mode: VolumeMode,
     pub node_affinity: Value,
     /// The source of a `local` or `hostPath` volume.
     #[serde(alias = "hostPath")]
     pub local: Value,
     pub volume_attributes_class_name: Option<String>,
-    pub csi: Option<DriverSource>,
+    pub csi: Option<CsiVolumeSource>,
 }
 
 /// The source of a CSI volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct DriverSource {
+pub struct CsiVolumeSource {
     pub driver: String,
     /// The driver's ID for the volume.
     pub volume_handle: String,
@@ -73,22 +119,23 @@ pub struct ClaimReference {
 pub struct Claim {
     pub metadata: Meta,
     pub spec: ClaimSpec,
+    /// Untyped, because a write is skipped if its merge patch would not change this value.
     pub status: Value,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ClaimSpec {
-    pub access_modes: Vec<String>,
+    pub access_modes: Vec<AccessMode>,
     /// An absent selector matches all volumes.
     pub selector: Option<Selector>,
-    pub resources: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub resources: ClaimResources,
     /// The bound or requested volume; empty if there is none.
     pub volume_name: String,
     /// `None` selects the default class. An empty string means no class.
     pub storage_class_name: Option<String>,
-    /// `Filesystem` or `Block`.
-    pub volume_mode: String,
+    pub volume_mode: VolumeMode,
     pub volume_attributes_class_name: Option<String>,
     /// The object whose data the volume must start with. The API server copies `dataSource` to this
     /// field.
@@ -96,14 +143,61 @@ pub struct ClaimSpec {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct ClaimResources {
+    pub requests: StorageRequests,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub struct StorageRequests {
+    /// A quantity, in the spelling that a provisioned volume's capacity copies.
+    pub storage: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct StorageClass {
     pub metadata: Meta,
     pub provisioner: String,
-    /// `Immediate` or `WaitForFirstConsumer`.
-    pub volume_binding_mode: String,
+    pub volume_binding_mode: VolumeBindingMode,
     /// Copied to provisioned volumes.
-    pub reclaim_policy: String,
+    pub reclaim_policy: ReclaimPolicy,
 }
 
 objects!(Volume, Claim, StorageClass);
+
+impl Volume {
+    /// `None` if the phase is unset or unrecognized.
+    fn phase(&self) -> Option<VolumePhase> {
+        Option::deserialize(&self.status["phase"]).unwrap_or_default()
+    }
+
+    fn capacity(&self) -> Option<Quantity> {
+        storage_quantity(&self.spec.capacity)
+    }
+}
+
+impl Claim {
+    /// `None` if the phase is unset or unrecognized.
+    fn phase(&self) -> Option<ClaimPhase> {
+        Option::deserialize(&self.status["phase"]).unwrap_or_default()
+    }
+
+    fn is_bound(&self) -> bool {
+        self.phase() == Some(ClaimPhase::Bound)
+    }
+
+    fn requested_storage(&self) -> Option<Quantity> {
+        self.spec.resources.requests.storage.as_ref()?.parse().ok()
+    }
+
+    /// The capacity of the bound volume, as recorded in the claim's status.
+    fn capacity(&self) -> Option<Quantity> {
+        storage_quantity(&self.status["capacity"])
+    }
+}
+
+fn storage_quantity(resource_list: &Value) -> Option<Quantity> {
+    resource_list["storage"].as_str()?.parse().ok()
+}

@@ -19,31 +19,31 @@ use crate::{
     model::{Meta, Pod, Volume as PodVolume},
     pod_control::Owner,
     run::{self, ReconcileResult, ignore_not_found},
-    volume::{Claim, Volume},
+    volume::{Claim, Volume, VolumePhase},
 };
 
 context!(Context reads claims, pods);
 context!(VolumeContext reads volumes);
 context!(ClassContext reads attributes_classes, volumes, claims);
 
-const CLAIM: &str = "kubernetes.io/pvc-protection";
-const VOLUME: &str = "kubernetes.io/pv-protection";
-const CLASS: &str = "kubernetes.io/vac-protection";
+const PVC_FINALIZER: &str = "kubernetes.io/pvc-protection";
+const PV_FINALIZER: &str = "kubernetes.io/pv-protection";
+const VAC_FINALIZER: &str = "kubernetes.io/vac-protection";
 /// Maximum number of concurrent claim updates.
-const WRITES_MAX: usize = 32;
+const MAX_CONCURRENT_WRITES: usize = 32;
 /// Requeue delay for a claim used by a pod that is not in the cache. The informer may never deliver
 /// an event for such a pod's deletion.
 const REQUEUE_DELAY: Duration = Duration::from_secs(10);
 
 /// An object's desired finalizers; `None` if they need no change.
-pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>> {
-    let has = meta.has_finalizer(finalizer);
+pub fn desired_finalizers(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>> {
+    let has_finalizer = meta.has_finalizer(finalizer);
     let mut finalizers = meta.finalizers.clone();
-    if !meta.is_terminating() && !has {
+    if !meta.is_terminating() && !has_finalizer {
         finalizers.push(finalizer.to_owned());
         return Some(finalizers);
     }
-    (meta.is_terminating() && has && !in_use).then(|| {
+    (meta.is_terminating() && has_finalizer && !in_use).then(|| {
         finalizers.retain(|name| name != finalizer);
         finalizers
     })
@@ -53,66 +53,68 @@ pub fn protect(meta: &Meta, finalizer: &str, in_use: bool) -> Option<Vec<String>
 /// from blocking every claim in the namespace.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct User {
+struct ClaimConsumer {
     metadata: Meta,
-    spec: UserSpec,
+    spec: ClaimConsumerSpec,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct UserSpec {
+struct ClaimConsumerSpec {
     node_name: String,
     volumes: Vec<PodVolume>,
 }
 
-impl From<User> for Pod {
-    fn from(user: User) -> Self {
-        let mut pod = Self { metadata: user.metadata, ..Self::default() };
-        (pod.spec.node_name, pod.spec.volumes) = (user.spec.node_name, user.spec.volumes.into());
+impl From<ClaimConsumer> for Pod {
+    fn from(consumer: ClaimConsumer) -> Self {
+        let mut pod = Self { metadata: consumer.metadata, ..Self::default() };
+        pod.spec.node_name = consumer.spec.node_name;
+        pod.spec.volumes = consumer.spec.volumes.into();
         pod
     }
 }
 
 /// Whether a pod that names a claim still needs it.
-fn holds(pod: &Pod, claim: &Meta) -> bool {
+fn uses_claim(pod: &Pod, claim: &Meta) -> bool {
     let is_shut_down =
         pod.metadata.is_terminating() && pod.metadata.deletion_grace_period_seconds == Some(0);
-    let needs_it = if claim.is_controlled_by(&pod.metadata.uid) {
+    let needs_claim = if claim.is_controlled_by(&pod.metadata.uid) {
         // A pod that is shut down does not protect its own ephemeral claim, or foreground deletion
         // of the pod would deadlock.
         !is_shut_down
     } else {
         // Count only explicit PVC references. A recreated pod with an ephemeral volume is waiting
         // for its predecessor's claim to be deleted, and must not block that.
-        let mut named =
+        let mut sources =
             pod.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
-        named.any(|source| source.claim_name == claim.name)
+        sources.any(|source| source.claim_name == claim.name)
     };
     // An unscheduled pod cannot start with a terminating claim.
-    !pod.spec.node_name.is_empty() && needs_it
+    !pod.spec.node_name.is_empty() && needs_claim
 }
 
 /// Starts PVC protection. It reconciles a namespace at a time, so that its claims share one pod
 /// list request.
 pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'static, ()> {
     let queue = run::queue("pvc_protection");
-    let wants_work = |claim: &Claim| protect(&claim.metadata, CLAIM, false).is_some();
-    let of = |namespace: &str| ObjectKey::new(namespace, "");
-    let add = Arc::clone(&queue);
+    let needs_sync =
+        |claim: &Claim| desired_finalizers(&claim.metadata, PVC_FINALIZER, false).is_some();
+    let namespace_key = |namespace: &str| ObjectKey::new(namespace, "");
+    let work_queue = Arc::clone(&queue);
     // Check only the new version, or every removed claim would trigger another sync of its
     // namespace.
     context.claims.on_change(move |change| {
-        if let Some(claim) = change.new.as_ref().filter(|claim| wants_work(claim)) {
-            add.add(of(&claim.metadata.namespace));
+        if let Some(claim) = change.new.as_ref().filter(|claim| needs_sync(claim)) {
+            work_queue.add(namespace_key(&claim.metadata.namespace));
         }
     });
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let caches = Arc::clone(context);
+    let work_queue = Arc::clone(&queue);
     context.pods.on_old_and_new(move |pod| {
         let mut claims =
-            pod.pvc_keys().filter_map(|claim| all.claims.get(&claim.namespace, &claim.name));
-        if claims.any(|claim| wants_work(&claim)) {
-            add.add(of(&pod.metadata.namespace));
+            pod.pvc_keys().filter_map(|claim| caches.claims.get(&claim.namespace, &claim.name));
+        if claims.any(|claim| needs_sync(&claim)) {
+            work_queue.add(namespace_key(&pod.metadata.namespace));
         }
     });
     run::controller(context, &queue, "pvc_protection", cancel, reconcile_claims)
@@ -120,40 +122,47 @@ pub fn start_claims(context: &Arc<Context>, cancel: CancellationToken) -> BoxFut
 
 async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     let mut changes = Vec::new();
-    let mut again = None;
+    let mut requeue_after = None;
     for claim in context.claims.in_namespace(&key.namespace) {
         let meta = &claim.metadata;
         let in_use = meta.is_terminating()
-            && context.pods.with_claim(meta).iter().any(|pod| holds(pod, meta));
-        changes.extend(protect(meta, CLAIM, in_use).map(|finalizers| (claim, finalizers)));
+            && context.pods.with_claim(meta).iter().any(|pod| uses_claim(pod, meta));
+        changes.extend(
+            desired_finalizers(meta, PVC_FINALIZER, in_use).map(|finalizers| (claim, finalizers)),
+        );
     }
     if changes.iter().any(|(claim, _)| claim.metadata.is_terminating()) {
         // Bypass the cache: overlooking a newly scheduled pod would allow its claim, and so its
         // data, to be deleted.
         let pods = context
             .client()
-            .list::<User>(PODS, &key.namespace, &ListParams::default())
+            .list::<ClaimConsumer>(PODS, &key.namespace, &ListParams::default())
             .await?
             .items;
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
-        let mut users: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
+        let mut consumers: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
         pods.iter().for_each(|pod| {
-            pod.pvc_keys().for_each(|claim| users.entry(claim).or_default().push(pod))
+            pod.pvc_keys().for_each(|claim| consumers.entry(claim).or_default().push(pod))
         });
-        let all = changes.len();
+        let change_count = changes.len();
         changes.retain(|(claim, _)| {
             let meta = &claim.metadata;
             !meta.is_terminating()
-                || !users
+                || !consumers
                     .get(&meta.key())
-                    .is_some_and(|pods| pods.iter().any(|pod| holds(pod, meta)))
+                    .is_some_and(|pods| pods.iter().any(|pod| uses_claim(pod, meta)))
         });
-        again = (changes.len() < all).then_some(REQUEUE_DELAY);
+        requeue_after = (changes.len() < change_count).then_some(REQUEUE_DELAY);
     }
-    let mut result = Ok(again);
-    for part in changes.chunks(WRITES_MAX) {
-        let writes = part.iter().map(|(claim, finalizers)| {
-            write(&context, PERSISTENT_VOLUME_CLAIMS, &claim.metadata, Some(finalizers.clone()))
+    let mut result = Ok(requeue_after);
+    for batch in changes.chunks(MAX_CONCURRENT_WRITES) {
+        let writes = batch.iter().map(|(claim, finalizers)| {
+            patch_finalizers(
+                &context,
+                PERSISTENT_VOLUME_CLAIMS,
+                &claim.metadata,
+                Some(finalizers.clone()),
+            )
         });
         // A failed write does not block the others.
         join_all(writes)
@@ -174,12 +183,12 @@ pub fn start_volumes(
     run::enqueue_changed(&context.volumes, &queue);
     run::controller(context, &queue, "pv_protection", cancel, |context, key| async move {
         let Some(volume) = context.volumes.get("", &key.name) else { return Ok(None) };
-        let in_use = volume.status["phase"] == "Bound";
-        write(
+        let in_use = volume.phase() == Some(VolumePhase::Bound);
+        patch_finalizers(
             &context,
             PERSISTENT_VOLUMES,
             &volume.metadata,
-            protect(&volume.metadata, VOLUME, in_use),
+            desired_finalizers(&volume.metadata, PV_FINALIZER, in_use),
         )
         .await
         .map(|()| None)
@@ -193,13 +202,15 @@ pub fn start_classes(
 ) -> BoxFuture<'static, ()> {
     let queue = run::queue("volumeattributesclass_protection");
     run::enqueue_changed(&context.attributes_classes, &queue);
-    let add = Arc::clone(&queue);
+    let work_queue = Arc::clone(&queue);
     context.claims.on_old_and_new(move |claim| {
-        classes_of_claim(claim).for_each(|class| add.add(ObjectKey::new("", class)))
+        claim_attributes_classes(claim).for_each(|class| work_queue.add(ObjectKey::new("", class)))
     });
-    let add = Arc::clone(&queue);
+    let work_queue = Arc::clone(&queue);
     context.volumes.on_old_and_new(move |volume| {
-        class_of_volume(volume).into_iter().for_each(|class| add.add(ObjectKey::new("", class)))
+        volume_attributes_class(volume)
+            .into_iter()
+            .for_each(|class| work_queue.add(ObjectKey::new("", class)))
     });
     run::controller(
         context,
@@ -213,41 +224,46 @@ pub fn start_classes(
             let meta = &class.metadata;
             let in_use = meta.is_terminating()
                 && is_class_used(&key.name, &context.claims.list(), &context.volumes.list());
-            write(&context, VOLUME_ATTRIBUTES_CLASSES, meta, protect(meta, CLASS, in_use))
-                .await
-                .map(|()| None)
+            patch_finalizers(
+                &context,
+                VOLUME_ATTRIBUTES_CLASSES,
+                meta,
+                desired_finalizers(meta, VAC_FINALIZER, in_use),
+            )
+            .await
+            .map(|()| None)
         },
     )
 }
 
 fn is_class_used(name: &str, claims: &[Arc<Claim>], volumes: &[Arc<Volume>]) -> bool {
-    claims.iter().any(|claim| classes_of_claim(claim).any(|class| class == name))
-        || volumes.iter().any(|volume| class_of_volume(volume) == Some(name))
+    claims.iter().any(|claim| claim_attributes_classes(claim).any(|class| class == name))
+        || volumes.iter().any(|volume| volume_attributes_class(volume) == Some(name))
 }
 
 /// A claim's requested, current and target VolumeAttributesClasses.
-fn classes_of_claim(claim: &Claim) -> impl Iterator<Item = &str> {
-    let of_status = [
+fn claim_attributes_classes(claim: &Claim) -> impl Iterator<Item = &str> {
+    let status_classes = [
         "/currentVolumeAttributesClassName",
         "/modifyVolumeStatus/targetVolumeAttributesClassName",
     ];
-    let of_status =
-        of_status.into_iter().filter_map(|pointer| claim.status.pointer(pointer)?.as_str());
+    let status_classes =
+        status_classes.into_iter().filter_map(|pointer| claim.status.pointer(pointer)?.as_str());
     claim
         .spec
         .volume_attributes_class_name
         .as_deref()
         .into_iter()
-        .chain(of_status)
+        .chain(status_classes)
         .filter(|name| !name.is_empty())
 }
 
-fn class_of_volume(volume: &Volume) -> Option<&str> {
+fn volume_attributes_class(volume: &Volume) -> Option<&str> {
     volume.spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty())
 }
 
 /// Replaces an object's finalizers. Does nothing if `finalizers` is `None`.
-pub async fn write(
+pub async fn patch_finalizers(
     context: &BaseContext,
     key: ResourceKey,
     meta: &Meta,
@@ -268,19 +284,27 @@ pub fn start_ephemeral(
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let queue = run::queue("ephemeral_volume");
-    let add = Arc::clone(&queue);
+    let work_queue = Arc::clone(&queue);
     context.pods.on_change(move |change| {
-        let asking =
+        let has_ephemeral_volume =
             |pod: &&Arc<Pod>| pod.spec.volumes.iter().any(|volume| volume.ephemeral.is_some());
-        change.new.iter().filter(asking).for_each(|pod| add.add(pod.metadata.key()));
+        change
+            .new
+            .iter()
+            .filter(has_ephemeral_volume)
+            .for_each(|pod| work_queue.add(pod.metadata.key()));
     });
-    let all = Arc::clone(context);
-    let add = Arc::clone(&queue);
+    let caches = Arc::clone(context);
+    let work_queue = Arc::clone(&queue);
     // A deleted claim may have to be recreated for its pod, or may have freed a name that a pod
     // needs.
     context.claims.on_change(move |change| {
         if let Some(claim) = change.old.as_ref().filter(|_| change.new.is_none()) {
-            all.pods.with_claim(&claim.metadata).iter().for_each(|pod| add.add(pod.metadata.key()));
+            caches
+                .pods
+                .with_claim(&claim.metadata)
+                .iter()
+                .for_each(|pod| work_queue.add(pod.metadata.key()));
         }
     });
     run::controller(context, &queue, "ephemeral_volume", cancel, reconcile_ephemeral)
@@ -300,13 +324,13 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
         .filter_map(|volume| Some((volume, &volume.ephemeral.as_ref()?.volume_claim_template)));
     for (volume, template) in requested {
         let name = format!("{}-{}", key.name, volume.name);
-        let warn = |why: String| {
-            let words = format!("ephemeral volume {}: {why}", volume.name);
+        let warn = |cause: String| {
+            let message = format!("ephemeral volume {}: {cause}", volume.name);
             context.recorder.by("ephemeral_volume").event(
                 &owner.reference(),
                 EventType::Warning,
                 "FailedBinding",
-                words,
+                message,
             );
         };
         if let Some(claim) = context.claims.get(&key.namespace, &name) {
@@ -350,12 +374,15 @@ mod tests {
     #[test]
     fn finalizer_is_kept_while_object_is_in_use() {
         let mut meta = Meta::default();
-        assert_eq!(protect(&meta, CLAIM, false), Some(vec![CLAIM.to_owned()]));
-        meta.finalizers = vec!["other".to_owned(), CLAIM.to_owned()];
-        assert_eq!(protect(&meta, CLAIM, false), None);
+        assert_eq!(
+            desired_finalizers(&meta, PVC_FINALIZER, false),
+            Some(vec![PVC_FINALIZER.to_owned()])
+        );
+        meta.finalizers = vec!["other".to_owned(), PVC_FINALIZER.to_owned()];
+        assert_eq!(desired_finalizers(&meta, PVC_FINALIZER, false), None);
         meta.deletion_timestamp = Some(jiff::Timestamp::UNIX_EPOCH);
-        assert_eq!(protect(&meta, CLAIM, true), None);
-        assert_eq!(protect(&meta, CLAIM, false), Some(vec!["other".to_owned()]));
+        assert_eq!(desired_finalizers(&meta, PVC_FINALIZER, true), None);
+        assert_eq!(desired_finalizers(&meta, PVC_FINALIZER, false), Some(vec!["other".to_owned()]));
     }
 
     #[tokio::test(start_paused = true)]
@@ -367,7 +394,7 @@ mod tests {
             "metadata": {
                 "name": "c",
                 "namespace": "n",
-                "finalizers": [CLAIM],
+                "finalizers": [PVC_FINALIZER],
                 "deletionTimestamp": "2026-01-01T00:00:00Z",
             },
         });
@@ -406,7 +433,7 @@ mod tests {
             serde_json::from_value::<Meta>(json!({"name": "p-data", "ownerReferences": owner}))
                 .unwrap_or_default()
         };
-        let ending = |grace: i64| {
+        let terminating = |grace: i64| {
             json!({
                 "name": "p",
                 "uid": "u",
@@ -417,21 +444,22 @@ mod tests {
         let cases = [
             (pod(json!({"name": "p", "uid": "u"}), "x"), "u", true),
             (pod(json!({"name": "p", "uid": "u"}), ""), "u", false),
-            (pod(ending(30), "x"), "u", true),
-            (pod(ending(0), "x"), "u", false),
+            (pod(terminating(30), "x"), "u", true),
+            (pod(terminating(0), "x"), "u", false),
             (pod(json!({"name": "p", "uid": "u"}), "x"), "earlier", false),
         ];
-        for (pod, owner, wanted) in cases {
-            assert_eq!(holds(&pod, &claim(owner)), wanted, "{:?} {owner}", pod.metadata);
+        for (pod, owner, expected) in cases {
+            assert_eq!(uses_claim(&pod, &claim(owner)), expected, "{:?} {owner}", pod.metadata);
         }
         let spec = json!({
             "nodeName": "x",
             "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "p-data"}}],
         });
-        let guest = serde_json::from_value::<Pod>(json!({"metadata": ending(0), "spec": spec}))
-            .unwrap_or_default();
+        let guest =
+            serde_json::from_value::<Pod>(json!({"metadata": terminating(0), "spec": spec}))
+                .unwrap_or_default();
         assert!(
-            holds(&guest, &claim("other")),
+            uses_claim(&guest, &claim("other")),
             "a pod that references another pod's claim by name protects that claim"
         );
     }
@@ -462,8 +490,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn ephemeral_claim_with_another_owner_records_an_event() {
-        let words = "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
-        assert!(testing::records_event(&[start_ephemeral], recreated_pod(), words).await);
+        let message =
+            "ephemeral volume v: PVC n/p-v was not created for pod n/p (pod is not owner)";
+        assert!(testing::records_event(&[start_ephemeral], recreated_pod(), message).await);
     }
 
     #[tokio::test(start_paused = true)]
@@ -482,13 +511,13 @@ mod tests {
             })
         }
         const BOTH: &[run::Start<Context>] = &[start_ephemeral, collect];
-        let is_own = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
+        let is_owned = |claim: &Value| claim["metadata"]["ownerReferences"][0]["uid"] == "new";
         testing::run_until_object_matches(
             BOTH,
             recreated_pod(),
             [],
             ("v1/persistentvolumeclaims", "n/p-v"),
-            is_own,
+            is_owned,
         )
         .await;
     }
@@ -505,11 +534,11 @@ mod tests {
                 .unwrap_or_default(),
             )]
         };
-        let wanted = claim(json!({
+        let expected = claim(json!({
             "spec": {"volumeAttributesClassName": "fast"},
             "status": {"currentVolumeAttributesClassName": "slow"},
         }));
-        assert!(is_class_used("fast", &wanted, &[]) && is_class_used("slow", &wanted, &[]));
+        assert!(is_class_used("fast", &expected, &[]) && is_class_used("slow", &expected, &[]));
         assert!(is_class_used("fast", &[], &volume("fast")));
         assert!(!is_class_used("fast", &claim(json!({})), &volume("slow")));
     }

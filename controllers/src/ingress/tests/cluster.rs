@@ -22,7 +22,7 @@ use crate::{
         index::{Index, key},
         ownership::{RELEASE_DELAY, object_key},
         plan,
-        shard::Stored,
+        shard::PublishedShard,
         view::{Caches, GatewayCaches, View},
     },
     run,
@@ -36,7 +36,7 @@ pub struct Cluster {
     index: Index,
     /// The changes of shards, as old and new version, that the controller's watch has not
     /// delivered.
-    undelivered: VecDeque<[Option<Stored>; 2]>,
+    undelivered: VecDeque<[Option<PublishedShard>; 2]>,
     /// The objects that are due after the release delay.
     releasing: BTreeSet<ObjectKey>,
     warnings: BTreeMap<ObjectKey, String>,
@@ -47,7 +47,7 @@ pub fn key_of(object: &Value) -> ObjectKey {
     key(object["kind"].as_str().unwrap(), meta::namespace(object), meta::name(object))
 }
 
-fn stored(shard: &Shard) -> Stored {
+fn stored(shard: &Shard) -> PublishedShard {
     records::encode(RECORD_KIND, "", shard).unwrap().into()
 }
 
@@ -129,7 +129,7 @@ impl Cluster {
             );
         } else {
             self.index.queue.add(key.clone());
-            self.index.changed(kind, &key.namespace, name);
+            self.index.enqueue_readers(kind, &key.namespace, name);
         }
     }
 
@@ -164,10 +164,11 @@ impl Cluster {
             needs_secrets: Cell::new(false),
             stale_certificate: Cell::default(),
         };
-        let (plan, _) = plan(&view, Some(&self.caches.1));
+        let plan = plan(&view, Some(&self.caches.1));
         self.index.queue.done(&reader);
         self.releasing.extend(plan.is_releasing.then(|| reader.clone()));
-        let warnings: Vec<_> = plan.warnings.iter().map(|(_, message)| message.as_str()).collect();
+        let warnings: Vec<_> =
+            plan.warnings.iter().map(|warning| warning.message.as_str()).collect();
         self.warnings.insert(reader.clone(), warnings.join("; "));
         self.store(&reader, plan.has_shard().then_some(plan.shard));
         true
@@ -189,13 +190,13 @@ impl Cluster {
     }
 
     /// Adds an object with the shard that version 0.3 compiled: all of its routes, and no holdings.
-    pub fn put_released(&mut self, object: Value) {
+    pub fn put_legacy(&mut self, object: Value) {
         self.put(object.clone());
         let key = key_of(&object);
-        let mut alone = Self::new();
-        alone.put(self.objects[&self::key("Secret", &key.namespace, "tls")].clone());
-        alone.apply(object);
-        let mut shard = Shard { holdings: None, ..alone.shards.remove(&key).unwrap() };
+        let mut isolated = Self::new();
+        isolated.put(self.objects[&self::key("Secret", &key.namespace, "tls")].clone());
+        isolated.apply(object);
+        let mut shard = Shard { holdings: None, ..isolated.shards.remove(&key).unwrap() };
         shard.source.created = self.now.as_millisecond();
         self.store(&object_key(&shard.source), Some(shard));
     }
@@ -228,9 +229,11 @@ impl Cluster {
             return "404".to_owned();
         };
         match &route.spec.action {
-            Action::Forward(forward) => {
-                forward.backends[0].service.as_ref().map_or("500", |one| &one.namespace).to_owned()
-            }
+            Action::Forward(forward) => forward.backends[0]
+                .service
+                .as_ref()
+                .map_or("500", |item| &item.namespace)
+                .to_owned(),
             Action::Redirect(redirect) => redirect.status.to_string(),
             Action::Respond(code) => code.to_string(),
         }
@@ -256,7 +259,7 @@ impl Cluster {
         let shard = self
             .shards
             .values()
-            .find(|shard| shard.certificates.iter().any(|one| is_presented(&one.chain)))?;
+            .find(|shard| shard.certificates.iter().any(|item| is_presented(&item.chain)))?;
         Some(&shard.source.namespace)
     }
 
@@ -264,10 +267,10 @@ impl Cluster {
     #[track_caller]
     pub fn check(&self, lines: &[&str]) {
         for line in lines {
-            let words: Vec<_> = line.split(' ').collect();
+            let fields: Vec<_> = line.split(' ').collect();
             assert_eq!(
-                self.request(words[0].parse().unwrap(), words[1], words[2]),
-                words[4],
+                self.request(fields[0].parse().unwrap(), fields[1], fields[2]),
+                fields[4],
                 "{line}"
             );
         }

@@ -63,8 +63,8 @@ fn grant(id: &str, from: &str, to: &str, name: &str) -> Value {
 /// The reasons of the conditions at `pointer` in an object's status, with `!` before those that are
 /// false.
 pub fn reasons(table: &Table, name: &str, pointer: &str) -> String {
-    let reason = |one: &Value| {
-        format!("{}{}", if one["status"] == "True" { "" } else { "!" }, text(one, "/reason"))
+    let reason = |item: &Value| {
+        format!("{}{}", if item["status"] == "True" { "" } else { "!" }, text(item, "/reason"))
     };
     items(table.plans[name].status.pointer(pointer).unwrap(), "/conditions")
         .map(reason)
@@ -80,7 +80,7 @@ fn matches_rank_by_path_then_headers_then_age() {
     ]);
     let matches = json!([{"headers": headers}, {"path": {"type": "Exact", "value": "/a"}}]);
     let new = route("a/new", &[rule("/", "two"), with(rule("/", "two"), "matches", matches)]);
-    let table = Table::of([
+    let table = Table::compile([
         plain(),
         route("a/old", &[rule("/", "one"), rule("/a", "one"), rule("/a", "two")]),
         new,
@@ -107,7 +107,7 @@ fn hostnames_intersect_with_the_most_specific_listener() {
         json!(["*.x.w", "own.w", "other"]),
     );
     let web = with(web, "spec.parentRefs", json!([with(parent(), "sectionName", json!("80*.w"))]));
-    let table = Table::of([
+    let table = Table::compile([
         gateway("a/gw", &[listener("HTTP", 80, "*.w"), listener("HTTP", 80, "own.w")]),
         web,
     ]);
@@ -144,7 +144,7 @@ fn route_attaches_only_where_the_listener_allows_it() {
         });
         let namespace =
             with(object("Namespace", "b", json!({})), "metadata.labels.team", json!("x"));
-        let table = Table::of([
+        let table = Table::compile([
             namespace,
             gateway("a/gw", &[with(open, field, value)]),
             object("HTTPRoute", "b/web", spec),
@@ -198,7 +198,7 @@ fn invalid_backend_fails_only_its_share() {
         ),
         (with(backend("two"), "weight", json!(0)), valid(), "80 h / -> one", "ResolvedRefs"),
     ] {
-        let table = Table::of([
+        let table = Table::compile([
             plain(),
             other,
             route("a/web", &[json!({"backendRefs": [backend("one"), second]})]),
@@ -235,7 +235,7 @@ fn listener_conditions_name_the_problem() {
         let older = gateway("b/older", &[https(443, "taken"), listener("HTTP", 8080, "")]);
         let grant = grant("b/g", "Gateway", "Secret", "tls");
         let web = route("a/web", &[rule("/", "one")]);
-        let table = Table::of([secret("b/tls"), grant, older, gateway("a/gw", &[own]), web]);
+        let table = Table::compile([secret("b/tls"), grant, older, gateway("a/gw", &[own]), web]);
         assert_eq!(reasons(&table, "gw", "/listeners/0"), expected);
         assert_eq!(table.plans["web"].is_empty(), expected.contains("!Invalid"), "{expected}");
         assert_eq!(
@@ -247,7 +247,7 @@ fn listener_conditions_name_the_problem() {
 
 #[test]
 fn gateway_that_requires_client_certificates_is_not_served() {
-    let table = Table::of([
+    let table = Table::compile([
         with(plain(), "spec.tls.frontend", json!({})),
         route("a/web", &[rule("/", "one")]),
     ]);
@@ -274,7 +274,7 @@ fn unsupported_filter_is_never_skipped() {
             with(redirect, "backendRefs", json!([])),
         ],
     );
-    let table = Table::of([
+    let table = Table::compile([
         plain(),
         web,
         route("a/custom", &[filtered("/x", json!({"type": "ExtensionRef"}))]),
@@ -298,7 +298,7 @@ fn grpc_routes_match_services_and_methods() {
         call(json!({"service": "p.S"}), "one"),
         call(json!({"service": "p.S", "method": "Put"}), "two"),
     ];
-    let table = Table::of([plain(), with(route("a/web", &rules), "kind", json!("GRPCRoute"))]);
+    let table = Table::compile([plain(), with(route("a/web", &rules), "kind", json!("GRPCRoute"))]);
     table.check(&[
         "80 h /p.S/Get -> one",
         "80 h /p.S/Put -> two",
@@ -328,7 +328,7 @@ fn route_status_keeps_transition_times_and_other_controllers_entries() {
         entry(CONTROLLER, parent()),
         entry("example.com/x", parent())
     ]);
-    let table = Table::of([plain(), with(route("a/web", &[]), "status.parents", old.clone())]);
+    let table = Table::compile([plain(), with(route("a/web", &[]), "status.parents", old.clone())]);
     let parents = &table.plans["web"].status["parents"];
     assert_eq!(parents[0]["conditions"][0]["lastTransitionTime"], since);
     assert_eq!([&parents[1], &parents[2]], [&old[2], &Value::Null]);

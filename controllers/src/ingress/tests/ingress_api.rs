@@ -17,11 +17,15 @@ pub fn backend(service: &str) -> Value {
 /// Each rule is `HOST PATHTYPE PATH SERVICE`.
 pub fn ingress(id: &str, rules: &[&str]) -> Value {
     let rule = |rule: &&str| {
-        let words: Vec<_> = rule.split(' ').collect();
+        let fields: Vec<_> = rule.split(' ').collect();
         json!({
-            "host": words[0],
+            "host": fields[0],
             "http": {
-                "paths": [{"pathType": words[1], "path": words[2], "backend": backend(words[3])}],
+                "paths": [{
+                    "pathType": fields[1],
+                    "path": fields[2],
+                    "backend": backend(fields[3]),
+                }],
             },
         })
     };
@@ -54,7 +58,7 @@ fn hosts_and_paths_follow_the_specification() {
         "x.w Prefix / two",
         "h Exact /m no",
     ];
-    let table = Table::of([ingress("a/web", &rules)]);
+    let table = Table::compile([ingress("a/web", &rules)]);
     table.check(&[
         "80 h /a -> two",
         "80 h /a/ -> one",
@@ -80,7 +84,7 @@ fn default_backend_gets_unmatched_requests() {
         "spec.defaultBackend",
         backend("two"),
     );
-    let table = Table::of([secret("a/tls"), tls(web, "h")]);
+    let table = Table::compile([secret("a/tls"), tls(web, "h")]);
     table.check(&[
         "80 h /b -> one",
         "80 h /c -> two",
@@ -108,7 +112,7 @@ fn classless_ingress_is_served_only_in_a_new_cluster_without_another_class() {
         (Some("nginx"), vec![class(CONTROLLER)], true, ""),
     ] {
         let web = with(ingress("a/web", &["h Prefix / one"]), "spec.ingressClassName", json!(name));
-        let table = Table::of(others.into_iter().chain([web]));
+        let table = Table::compile(others.into_iter().chain([web]));
         assert_eq!(
             (table.route("80 h /").is_some(), table.warnings("web").as_str()),
             (is_served, warnings)
@@ -121,7 +125,8 @@ fn classless_ingress_is_served_only_in_a_new_cluster_without_another_class() {
 fn released_ingress_keeps_another_controllers_address() {
     for (address, is_cleared) in [("192.0.2.1", true), ("192.0.2.9", false)] {
         let web = object("Ingress", "a/web", json!({"ingressClassName": "other"}));
-        let table = Table::of([with(web, "status.loadBalancer.ingress", json!([{"ip": address}]))]);
+        let table =
+            Table::compile([with(web, "status.loadBalancer.ingress", json!([{"ip": address}]))]);
         assert_eq!(table.plans["web"].status.is_object(), is_cleared);
     }
 }
@@ -132,7 +137,7 @@ async fn older_ingress_of_a_namespace_wins_and_a_change_enqueues_only_its_reader
         ingress(&format!("a/i{number}"), &[format!("h{number} Prefix / one").as_str()])
     });
     let table =
-        Table::of(others.chain([
+        Table::compile(others.chain([
             ingress("b/old", &["h Prefix / three"]),
             ingress("b/new", &["h Prefix / three"]),
         ]));
@@ -142,7 +147,7 @@ async fn older_ingress_of_a_namespace_wins_and_a_change_enqueues_only_its_reader
     while !queue.is_empty() {
         queue.done(&queue.next().await);
     }
-    table.index.changed("Service", "b", "three");
+    table.index.enqueue_readers("Service", "b", "three");
     assert_eq!(queue.len(), 2);
     while !queue.is_empty() {
         queue.done(&queue.next().await);
@@ -153,7 +158,7 @@ async fn older_ingress_of_a_namespace_wins_and_a_change_enqueues_only_its_reader
 
 #[test]
 fn certificate_serves_only_its_namespace() {
-    let table = Table::of([
+    let table = Table::compile([
         secret("a/tls"),
         secret("b/tls"),
         tls(ingress("a/web", &["h.w Prefix /a one"]), "h.w"),
@@ -177,7 +182,7 @@ fn ssl_redirect_applies_while_the_certificate_is_unusable() {
         "a/web",
         &["h Prefix / one", "h Exact /.well-known/acme-challenge/x two", "plain Prefix / one"],
     );
-    let table = Table::of([mismatched, annotated(tls(web, "h"), "ssl-redirect=true")]);
+    let table = Table::compile([mismatched, annotated(tls(web, "h"), "ssl-redirect=true")]);
     table.check(&[
         "80 h / -> 308",
         "443 h / -> 404",
@@ -191,7 +196,7 @@ fn ssl_redirect_applies_while_the_certificate_is_unusable() {
 fn supported_annotations_reach_the_table() {
     let all = "rewrite-target=/$2x backend-protocol=GRPC proxy-body-size=8M proxy-read-timeout=5 \
                whitelist-source-range=10.0.0.1/8,::1";
-    let table = Table::of([annotated(
+    let table = Table::compile([annotated(
         ingress("a/web", &["h ImplementationSpecific /api(/|$)(.*) one"]),
         all,
     )]);
@@ -217,7 +222,7 @@ fn other_annotations_warn_and_restrictions_refuse_traffic() {
         ("proxy-body-size=99999999999g", "80 h /( -> 503", "InvalidAnnotation"),
         ("use-regex=true", "80 h /( -> 503", "InvalidPath"),
     ] {
-        let table = Table::of([
+        let table = Table::compile([
             annotated(ingress("a/web", &["h Prefix /( one"]), annotation),
             ingress("a/rest", &["h Prefix / two"]),
         ]);
@@ -228,7 +233,7 @@ fn other_annotations_warn_and_restrictions_refuse_traffic() {
 
 #[test]
 fn oversized_ingress_is_not_served_in_part() {
-    let table = Table::of([ingress("a/web", &["h Prefix / one"].repeat(3000))]);
+    let table = Table::compile([ingress("a/web", &["h Prefix / one"].repeat(3000))]);
     table.check(&["80 h / -> 404"]);
     assert_eq!(table.warnings("web"), "TooLarge");
 }

@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 mod cluster;
-mod foreign_annotations;
 mod gateway_api;
 mod ingress_api;
 mod node;
 mod ownership;
+mod third_party_annotations;
 mod two_namespaces;
 
 use std::{cell::Cell, collections::BTreeMap};
@@ -24,7 +24,7 @@ use super::{
     index::{Index, key},
     plan,
     plan::Plan,
-    shard::Stored,
+    shard::PublishedShard,
     view::{Caches, GatewayCaches, View},
 };
 use crate::{node_lifecycle::Node, run};
@@ -71,10 +71,10 @@ fn cache<T: DeserializeOwned + Send + Sync + 'static>(
     objects: &[Value],
     kind: &str,
 ) -> Reflector<T> {
-    let entry = |one: &Value| {
-        (ObjectKey::new(meta::namespace(one), meta::name(one)), T::deserialize(one).unwrap())
+    let entry = |item: &Value| {
+        (ObjectKey::new(meta::namespace(item), meta::name(item)), T::deserialize(item).unwrap())
     };
-    Reflector::fixed(objects.iter().filter(|one| one["kind"] == kind).map(entry))
+    Reflector::fixed(objects.iter().filter(|item| item["kind"] == kind).map(entry))
 }
 
 fn caches(all: &[Value]) -> (Caches, GatewayCaches) {
@@ -105,12 +105,12 @@ struct Table {
 impl Table {
     /// Objects are given from the oldest to the newest. The Services `a/one`, `a/two` and `b/three`
     /// and the GatewayClass exist.
-    fn of(objects: impl IntoIterator<Item = Value>) -> Self {
+    fn compile(objects: impl IntoIterator<Item = Value>) -> Self {
         let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
         let services = ["a/one", "a/two", "b/three"].map(|id| object("Service", id, ports.clone()));
         let class = object("GatewayClass", "kontiki", json!({"controllerName": CONTROLLER}));
-        let dated = |(one, second): (Value, i64)| {
-            with(one, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()))
+        let dated = |(item, second): (Value, i64)| {
+            with(item, "metadata.creationTimestamp", json!(Timestamp::from_second(second).unwrap()))
         };
         let all: Vec<_> =
             services.into_iter().chain([class]).chain(objects).zip(1..).map(dated).collect();
@@ -118,11 +118,12 @@ impl Table {
         let index = Index::new(run::queue("ingress_test"));
         let mut plans = BTreeMap::new();
         index.replace_node(None, Some(&serde_json::from_value::<Node>(node()).unwrap()));
-        for one in &all {
-            let reader = &key(one["kind"].as_str().unwrap(), meta::namespace(one), meta::name(one));
+        for item in &all {
+            let reader =
+                &key(item["kind"].as_str().unwrap(), meta::namespace(item), meta::name(item));
             let now = Timestamp::now();
             let needs_secrets = Cell::new(false);
-            let is_published = one["status"].is_object();
+            let is_published = item["status"].is_object();
             let view = View {
                 reader,
                 index: &index,
@@ -133,9 +134,10 @@ impl Table {
                 needs_secrets,
                 stale_certificate: Cell::default(),
             };
-            if let (plan, true) = plan(&view, Some(&api)) {
+            let plan = plan(&view, Some(&api));
+            if !plan.is_deleted {
                 index.replace_shard(None, Some(&stored(&plan)));
-                plans.insert(meta::name(one).to_owned(), plan);
+                plans.insert(meta::name(item).to_owned(), plan);
             }
         }
         Self { plans, index }
@@ -143,15 +145,15 @@ impl Table {
 
     /// The route of a request `PORT HOST PATH [HEADER=VALUE]...`.
     fn route(&self, request: &str) -> Option<&Route> {
-        let words: Vec<_> = request.split(' ').collect();
+        let fields: Vec<_> = request.split(' ').collect();
         let matches = |route: &Route| {
             let has_path = match &route.path {
-                Path::Exact(path) => path == words[2],
+                Path::Exact(path) => path == fields[2],
                 Path::Prefix(prefix) => {
-                    prefix == "/" || format!("{}/", words[2]).starts_with(&format!("{prefix}/"))
+                    prefix == "/" || format!("{}/", fields[2]).starts_with(&format!("{prefix}/"))
                 }
                 Path::Regex { pattern, .. } => {
-                    regex::Regex::new(pattern).unwrap().is_match(words[2])
+                    regex::Regex::new(pattern).unwrap().is_match(fields[2])
                 }
                 Path::Fallback => true,
             };
@@ -159,8 +161,8 @@ impl Table {
                 .headers
                 .iter()
                 .all(|(name, value)| request.contains(&format!(" {name}={value}")));
-            words[0].parse::<u16>() == Ok(route.port)
-                && route.host.matches(words[1])
+            fields[0].parse::<u16>() == Ok(route.port)
+                && route.host.matches(fields[1])
                 && has_path
                 && has_headers
         };
@@ -194,10 +196,10 @@ impl Table {
     }
 
     fn warnings(&self, name: &str) -> String {
-        self.plans[name].warnings.iter().map(|(reason, _)| *reason).collect::<Vec<_>>().join(" ")
+        self.plans[name].warnings.iter().map(|warning| warning.reason).collect::<Vec<_>>().join(" ")
     }
 }
 
-fn stored(plan: &Plan) -> Stored {
+fn stored(plan: &Plan) -> PublishedShard {
     records::encode(RECORD_KIND, "", &plan.shard).unwrap().into()
 }

@@ -111,27 +111,27 @@ impl Node {
         let users = shards.flat_map(|shard| {
             shard.ports().into_iter().map(|port| (port, shard.source.namespace.as_str()))
         });
-        let mut all = claims::of_ingress(users);
-        all.extend(
+        let mut port_claims = claims::of_ingress(users);
+        port_claims.extend(
             services.iter().flat_map(|(_, service)| claims::of_service(service, &[ADDRESS])),
         );
-        all.extend(pods.iter().flat_map(|(_, pod)| pod.0.clone()));
-        let undecided = self.ledger.undecided_ports(&all);
+        port_claims.extend(pods.iter().flat_map(|(_, pod)| pod.0.clone()));
+        let undecided = self.ledger.undecided_ports(&port_claims);
         let program =
             self.program.map(|port| Port::new("TCP", port)).filter(|port| undecided.contains(port));
-        all.extend(program.map(|port| Claim::of_program(port, Scope::All)));
-        let ledger = Arc::new(Ledger::decide(Some(&self.ledger), all, self.now));
+        port_claims.extend(program.map(|port| Claim::of_program(port, Scope::All)));
+        let ledger = Arc::new(Ledger::decide(Some(&self.ledger), port_claims, self.now));
         let has_changed = std::mem::replace(&mut self.ledger, ledger) != self.ledger;
 
         for (key, pod) in pods.into_iter().filter(|(_, pod)| self.ledger.permits(&pod.0[0])) {
             self.host_ports.insert(key, pod.0[0].port.number);
         }
-        let wanted = cluster
+        let requested = cluster
             .shards
             .values()
             .flat_map(|shard| &shard.listeners)
             .map(|listener| listener.port);
-        self.listeners = wanted
+        self.listeners = requested
             .filter(|port| self.ledger.is_held_by_ingress(*port) && self.program != Some(*port))
             .collect();
         self.install_rules(&services);
@@ -150,10 +150,10 @@ impl Node {
             unreachable: Arc::default(),
         };
         self.rules = State::new("ip kontiki");
-        for ((key, service), number) in services.iter().zip(1..) {
-            let address = IpAddr::from([10, 244, 0, number]);
+        for ((key, service), index) in services.iter().zip(1..) {
+            let address = IpAddr::from([10, 244, 0, index]);
             let port = |name: &String| json!({"name": name, "protocol": "TCP", "port": 8000});
-            let ports: Value = service.spec.ports.iter().map(|own| port(&own.name)).collect();
+            let ports: Value = service.spec.ports.iter().map(|other| port(&other.name)).collect();
             let slice = json!({
                 "addressType": "IPv4",
                 "endpoints": [{"addresses": [address]}],
@@ -168,7 +168,7 @@ impl Node {
 
     /// Follows the kernel's order: host ports, Service addresses, node ports, sockets.
     pub fn acceptor(&self, port: u16) -> Option<Acceptor> {
-        let pod = self.host_ports.iter().find(|(_, own)| **own == port).map(|(key, _)| key);
+        let pod = self.host_ports.iter().find(|(_, other)| **other == port).map(|(key, _)| key);
         let service = [Some(ADDRESS), None].into_iter().find_map(|address| {
             let targets = self.rules.targets(&[(TCP, address, port)].into());
             self.endpoints.get(&targets.values().flatten().next()?.0)

@@ -265,7 +265,7 @@ fn upgrade_keeps_what_was_served_and_adds_nothing() {
             site("c/rest", "*.w", "/"),
             site("a/inner", "x.w", "/a"),
         ] {
-            cluster.put_released(object);
+            cluster.put_legacy(object);
         }
         for _ in 0..2 {
             cluster.restart(is_reversed);

@@ -340,7 +340,8 @@ impl Simulation {
                 );
             }
             if owner.host.is_some() && !is_catch_all {
-                let certificate = self.cluster.certificate(request.0, request.1);
+                let (port, name, _) = request;
+                let certificate = self.cluster.certificate(port, name);
                 assert!(
                     certificate.is_none_or(|own| own == namespace),
                     "{request:?} of {owner:?} has a foreign certificate"

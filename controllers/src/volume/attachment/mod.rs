@@ -19,16 +19,15 @@ use kontiki_api::attachment::{is_attachment_name, volume_name};
 use serde::Deserialize;
 
 pub use self::sync::start;
-use super::Volume;
+use super::{AccessMode, Volume};
 use crate::{
     model::{ContainerStatus, Meta, Pod, PodPhase, objects},
     node_lifecycle::Node,
 };
 
-/// A VolumeAttachment.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Attachment {
+pub struct VolumeAttachment {
     pub metadata: Meta,
     pub spec: AttachmentSpec,
     pub status: AttachmentStatus,
@@ -54,33 +53,32 @@ pub struct AttachmentSource {
 #[serde(default, rename_all = "camelCase")]
 pub struct AttachmentStatus {
     pub attached: bool,
-    pub attach_error: Option<DriverError>,
+    pub attach_error: Option<VolumeError>,
 }
 
 /// An error reported by a CSI driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct DriverError {
+pub struct VolumeError {
     pub time: String,
     pub message: String,
 }
 
-/// A CSIDriver.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
-pub struct Driver {
+pub struct CsiDriver {
     pub metadata: Meta,
-    pub spec: DriverSpec,
+    pub spec: CsiDriverSpec,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct DriverSpec {
+pub struct CsiDriverSpec {
     /// Whether the driver's volumes need a VolumeAttachment; true if absent.
     pub attach_required: Option<bool>,
 }
 
-objects!(Attachment, Driver);
+objects!(VolumeAttachment, CsiDriver);
 
 /// The actions of one node sync.
 #[derive(Debug, Default, PartialEq)]
@@ -88,11 +86,11 @@ struct Plan {
     /// Volumes that are to be attached.
     attach: Vec<Arc<Volume>>,
     /// Volumes that are exclusively attached to another node.
-    taken: Vec<Arc<Volume>>,
+    attached_elsewhere: Vec<Arc<Volume>>,
     /// Attachments that no pod needs and the node does not use.
-    detach: Vec<Arc<Attachment>>,
+    detach: Vec<Arc<VolumeAttachment>>,
     /// Attachments that no pod needs, and that the node still uses.
-    in_use: Vec<Arc<Attachment>>,
+    in_use: Vec<Arc<VolumeAttachment>>,
     /// The desired `status.volumesAttached`.
     attached: Vec<String>,
 }
@@ -100,56 +98,60 @@ struct Plan {
 /// Whether a pod still needs its volumes attached. The kubelet reports volumes that are still
 /// mounted in `volumesInUse`.
 fn needs_volumes(pod: &Pod) -> bool {
-    let is_over = matches!(pod.status.phase, PodPhase::Succeeded | PodPhase::Failed);
-    let runs = |status: &ContainerStatus| {
+    let is_terminal = matches!(pod.status.phase, PodPhase::Succeeded | PodPhase::Failed);
+    let is_running = |status: &ContainerStatus| {
         status.state.terminated.is_none() && status.state.waiting.is_none()
     };
-    let is_ending =
-        pod.metadata.is_terminating() && !pod.status.container_statuses.iter().any(runs);
-    !pod.spec.node_name.is_empty() && !is_over && !is_ending
+    let is_stopped =
+        pod.metadata.is_terminating() && !pod.status.container_statuses.iter().any(is_running);
+    !pod.spec.node_name.is_empty() && !is_terminal && !is_stopped
 }
 
 /// Whether a volume can be attached to only one node at a time.
 fn is_exclusive(volume: &Volume) -> bool {
     let modes = &volume.spec.access_modes;
-    !modes.is_empty() && modes.iter().all(|mode| mode.starts_with("ReadWriteOnce"))
+    !modes.is_empty() && modes.iter().all(AccessMode::is_single_node)
 }
 
-/// Plans the sync of one node. `wanted` maps names to the volumes that the node's pods need, and
-/// `here` holds the node's VolumeAttachments. `name` returns the volume name that the node's status
-/// uses for an attachment. `is_elsewhere` returns whether a volume is attached to another node.
+/// Plans the sync of one node. `desired` maps names to the volumes that the node's pods need, and
+/// `attachments` holds the node's VolumeAttachments. `name` returns the volume name that the node's
+/// status uses for an attachment. `is_attached_elsewhere` returns whether a volume is attached to
+/// another node.
 fn plan(
     node: Option<&Node>,
-    wanted: &BTreeMap<String, Arc<Volume>>,
-    here: &[Arc<Attachment>],
-    name: impl Fn(&Attachment) -> Option<String>,
-    is_elsewhere: impl Fn(&Volume) -> bool,
+    desired: &BTreeMap<String, Arc<Volume>>,
+    attachments: &[Arc<VolumeAttachment>],
+    name: impl Fn(&VolumeAttachment) -> Option<String>,
+    is_attached_elsewhere: impl Fn(&Volume) -> bool,
 ) -> Plan {
     let mut plan = Plan::default();
     // Several PVs may refer to the same CSI volume, which has only one attachment per node.
     let present: BTreeSet<String> =
-        here.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
+        attachments.iter().filter_map(|attachment| name(attachment.as_ref())).collect();
     let needed: BTreeSet<String> =
-        wanted.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
-    for volume in wanted
+        desired.values().filter_map(|volume| unique_name(volume.as_ref())).collect();
+    for volume in desired
         .values()
         .filter(|volume| unique_name(volume).is_some_and(|name| !present.contains(&name)))
     {
-        let into = if is_exclusive(volume) && is_elsewhere(volume) {
-            &mut plan.taken
+        let list = if is_exclusive(volume) && is_attached_elsewhere(volume) {
+            &mut plan.attached_elsewhere
         } else {
             &mut plan.attach
         };
-        into.push(Arc::clone(volume));
+        list.push(Arc::clone(volume));
     }
-    let is_own = |attachment: &&Arc<Attachment>| is_attachment_name(&attachment.metadata.name);
-    for attachment in
-        here.iter().filter(is_own).filter(|attachment| !attachment.metadata.is_terminating())
+    let is_managed =
+        |attachment: &&Arc<VolumeAttachment>| is_attachment_name(&attachment.metadata.name);
+    for attachment in attachments
+        .iter()
+        .filter(is_managed)
+        .filter(|attachment| !attachment.metadata.is_terminating())
     {
-        let is_used =
+        let is_in_use =
             |name: &String| node.is_some_and(|node| node.status.volumes_in_use.contains(name));
         match name(attachment) {
-            Some(name) if needed.contains(&name) || is_used(&name) => {
+            Some(name) if needed.contains(&name) || is_in_use(&name) => {
                 if !needed.contains(&name) {
                     plan.in_use.push(Arc::clone(attachment));
                 }

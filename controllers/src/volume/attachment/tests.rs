@@ -11,11 +11,11 @@ fn volume(name: &str, mode: &str) -> Arc<Volume> {
     Arc::new(serde_json::from_value(json!({"metadata": {"name": name}, "spec": spec})).unwrap())
 }
 
-fn attachment(volume: &str, attached: bool) -> Arc<Attachment> {
+fn attachment(volume: &str, attached: bool) -> Arc<VolumeAttachment> {
     named(&attachment_name("d", volume, "n"), volume, attached)
 }
 
-fn named(name: &str, volume: &str, attached: bool) -> Arc<Attachment> {
+fn named(name: &str, volume: &str, attached: bool) -> Arc<VolumeAttachment> {
     let spec = json!({"nodeName": "n", "source": {"persistentVolumeName": volume}});
     Arc::new(
         serde_json::from_value(
@@ -33,16 +33,18 @@ fn node(in_use: &[&str]) -> Node {
 
 fn decide(
     node: Option<&Node>,
-    wanted: &[Arc<Volume>],
-    here: &[Arc<Attachment>],
+    desired: &[Arc<Volume>],
+    attachments: &[Arc<VolumeAttachment>],
     elsewhere: &[&str],
 ) -> Plan {
-    let wanted =
-        wanted.iter().map(|volume| (volume.metadata.name.clone(), Arc::clone(volume))).collect();
-    let name = |attachment: &Attachment| {
+    let desired =
+        desired.iter().map(|volume| (volume.metadata.name.clone(), Arc::clone(volume))).collect();
+    let name = |attachment: &VolumeAttachment| {
         Some(volume_name("d", &attachment.spec.source.persistent_volume_name))
     };
-    plan(node, &wanted, here, name, |volume| elsewhere.contains(&volume.metadata.name.as_str()))
+    plan(node, &desired, attachments, name, |volume| {
+        elsewhere.contains(&volume.metadata.name.as_str())
+    })
 }
 
 #[test]
@@ -53,27 +55,30 @@ fn exclusive_volume_waits_for_detach_from_other_node() {
         volume("free", "ReadWriteOncePod"),
     ];
     let plan = decide(Some(&node(&[])), &volumes, &[], &["once", "many"]);
-    assert_eq!(plan.taken, [Arc::clone(&volumes[0])]);
+    assert_eq!(plan.attached_elsewhere, [Arc::clone(&volumes[0])]);
     assert_eq!(plan.attach, [Arc::clone(&volumes[2]), Arc::clone(&volumes[1])]);
 }
 
 #[test]
 fn volumes_in_use_stay_attached() {
-    let here = [
+    let attachments = [
         attachment("wanted", true),
         attachment("waiting", false),
         attachment("used", true),
         attachment("left", true),
     ];
-    let wanted = [volume("wanted", "ReadWriteOnce"), volume("waiting", "ReadWriteOnce")];
-    let plan = decide(Some(&node(&["used", "wanted"])), &wanted, &here, &[]);
+    let desired = [volume("wanted", "ReadWriteOnce"), volume("waiting", "ReadWriteOnce")];
+    let plan = decide(Some(&node(&["used", "wanted"])), &desired, &attachments, &[]);
     assert!(plan.attach.is_empty());
-    assert_eq!((plan.in_use.as_slice(), plan.detach.as_slice()), (&here[2..3], &here[3..4]));
+    assert_eq!(
+        (plan.in_use.as_slice(), plan.detach.as_slice()),
+        (&attachments[2..3], &attachments[3..4])
+    );
     assert_eq!(plan.attached, [volume_name("d", "used"), volume_name("d", "wanted")]);
     let others = decide(Some(&node(&[])), &[], &[named("by-hand", "left", true)], &[]);
     assert!(others.detach.is_empty(), "foreign attachments are not detached");
-    let gone = decide(None, &[], &here, &[]);
-    assert_eq!(gone.detach.len(), 4, "all volumes are detached from a deleted node");
+    let deleted_node = decide(None, &[], &attachments, &[]);
+    assert_eq!(deleted_node.detach.len(), 4, "all volumes are detached from a deleted node");
 }
 
 #[test]

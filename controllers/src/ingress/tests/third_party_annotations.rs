@@ -20,7 +20,7 @@ fn annotated(mut object: Value, annotations: &str) -> Value {
 
 fn table(annotations: &str) -> Table {
     let web = ingress("a/web", &["h Prefix / one", "h Prefix /.well-known/acme-challenge/x two"]);
-    Table::of([secret("a/tls"), annotated(tls(web, "h"), annotations)])
+    Table::compile([secret("a/tls"), annotated(tls(web, "h"), annotations)])
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn demand_for_tls_redirects_all_but_the_acme_path() {
         ]);
         assert_eq!(table.warnings("web"), "", "{annotations}");
         let without_certificate =
-            Table::of([annotated(ingress("a/web", &["h Prefix / one"]), annotations)]);
+            Table::compile([annotated(ingress("a/web", &["h Prefix / one"]), annotations)]);
         without_certificate.check(&["80 h / -> 308"]);
         assert_eq!(without_certificate.warnings("web"), "MissingCertificate");
     }
@@ -130,7 +130,7 @@ fn harmless_and_unrelated_annotations_leave_the_routes_open() {
 #[test]
 fn restrictions_on_a_service_or_an_http_route_refuse_requests() {
     let ports = json!({"ports": [{"name": "web", "port": 80, "protocol": "TCP"}]});
-    let table = Table::of([
+    let table = Table::compile([
         annotated(object("Service", "a/guarded", ports.clone()), "konghq.com/plugins=key-auth"),
         annotated(
             object("Service", "a/secure", ports),

@@ -3,50 +3,51 @@
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
-    object::meta,
     resources::SECRETS,
     revocation::{NAMESPACE, Revocation, SECRET_PREFIX, SECRET_TYPE, key},
 };
 use kontiki_client::{Client, Error};
 use serde_json::Value;
 
-use super::{SignerError, request};
+use super::{SignerError, csr::Csr, request};
 
 /// How long after the cutoff a server may still have accepted the revoked certificate, with a
 /// margin.
-const PROPAGATION: SignedDuration = SignedDuration::from_secs(10);
+const PROPAGATION_DELAY: SignedDuration = SignedDuration::from_secs(10);
 
 /// The revocations that concern a CSR.
-pub struct Revoked {
+pub struct CsrRevocations {
     subject: Option<Revocation>,
     requester: Option<Revocation>,
 }
 
-impl Revoked {
+impl CsrRevocations {
     /// Reads without a cache, so that a certificate that is requested right after a revocation
     /// works.
-    pub async fn read(client: &Client, csr: &Value) -> Result<Self, Error> {
+    pub async fn read(client: &Client, csr: &Csr) -> Result<Self, Error> {
         let subject = request::der(csr)
-            .and_then(|der| request::read(&der).ok())
+            .and_then(|der| request::parse(&der).ok())
             .unwrap_or_default()
             .common_name;
-        let requester = csr["spec"]["username"].as_str().unwrap_or_default();
-        Ok(Self { subject: get(client, &subject).await?, requester: get(client, requester).await? })
+        let requester = &csr.spec.username;
+        Ok(Self {
+            subject: get_revocation(client, &subject).await?,
+            requester: get_revocation(client, requester).await?,
+        })
     }
 
     /// The earliest `notBefore` of the certificate, or the reason for refusing the CSR.
-    pub fn earliest_not_before(&self, csr: &Value) -> Result<Option<Timestamp>, SignerError> {
-        let created: Timestamp =
-            meta::text(csr, "creationTimestamp").parse().unwrap_or(Timestamp::UNIX_EPOCH);
+    pub fn earliest_not_before(&self, csr: &Csr) -> Result<Option<Timestamp>, SignerError> {
+        let created = csr.metadata.creation_timestamp.unwrap_or(Timestamp::UNIX_EPOCH);
         let margin =
-            if self.subject == self.requester { PROPAGATION } else { SignedDuration::ZERO };
+            if self.subject == self.requester { PROPAGATION_DELAY } else { SignedDuration::ZERO };
         match self
             .subject
             .iter()
             .chain(&self.requester)
-            .find(|one| created.duration_since(one.cutoff) <= margin)
+            .find(|revocation| created.duration_since(revocation.cutoff) <= margin)
         {
-            Some(Revocation { user, cutoff }) => Err(SignerError::Refused(format!(
+            Some(Revocation { user, cutoff }) => Err(SignerError::Rejected(format!(
                 "{user} was revoked at {cutoff}, which voids this request; create a new one"
             ))),
             None => Ok(self.subject.as_ref().map(Revocation::earliest_not_before)),
@@ -54,13 +55,13 @@ impl Revoked {
     }
 }
 
-async fn get(client: &Client, user: &str) -> Result<Option<Revocation>, Error> {
+async fn get_revocation(client: &Client, user: &str) -> Result<Option<Revocation>, Error> {
     let name = format!("{SECRET_PREFIX}{}", key(user));
     match client.get::<Value>(SECRETS, NAMESPACE, &name).await {
         Ok(secret) if secret["type"] == SECRET_TYPE => {
-            let damaged =
+            let corrupt =
                 || Error::Configuration(format!("the Secret {name} in {NAMESPACE} is damaged"));
-            Revocation::from_secret(&secret).map(Some).ok_or_else(damaged)
+            Revocation::from_secret(&secret).map(Some).ok_or_else(corrupt)
         }
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(None),
@@ -87,9 +88,10 @@ mod tests {
             (true, true, 11, Some(Some(at(1)))),
         ] {
             let csr = json!({ "metadata": { "creationTimestamp": at(created).to_string() } });
-            let revoked = Revoked { subject: carol(subject), requester: carol(requester) };
+            let revocations =
+                CsrRevocations { subject: carol(subject), requester: carol(requester) };
             assert_eq!(
-                revoked.earliest_not_before(&csr).ok(),
+                revocations.earliest_not_before(&Csr::decode(&csr)).ok(),
                 expected,
                 "{subject} {requester} {created}"
             );

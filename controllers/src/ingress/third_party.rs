@@ -28,7 +28,7 @@ const STRICT_DOMAINS: [&str; 9] = [
 /// The prefix that several controllers accept.
 const SHARED_DOMAIN: &str = "ingress.kubernetes.io";
 /// The prefixes, with their subdomains, of annotations that restrict access only if their name has
-/// one of [`RESTRICTING_WORDS`].
+/// one of [`RESTRICTING_KEYWORDS`].
 const OTHER_DOMAINS: [&str; 7] = [
     SHARED_DOMAIN,
     "nginx.org",
@@ -38,7 +38,7 @@ const OTHER_DOMAINS: [&str; 7] = [
     "ingress.cilium.io",
     "ingress.pomerium.io",
 ];
-const RESTRICTING_WORDS: &str = "allow auth blacklist blocklist cidrs conditions deny jwt \
+const RESTRICTING_KEYWORDS: &str = "allow auth blacklist blocklist cidrs conditions deny jwt \
                                  limit-req passthrough plugin policies policy private protect \
                                  security snippet waf whitelist";
 
@@ -64,9 +64,9 @@ const STATUS_NAMES: &str = "backends forwarding-rule https-forwarding-rule https
 
 /// What an annotation demands of the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Demand {
+pub enum Requirement {
     /// Nothing that concerns access or TLS.
-    Nothing,
+    Harmless,
     /// Clients must use HTTPS.
     Https,
     /// The value lists the addresses of the allowed clients.
@@ -77,12 +77,12 @@ pub enum Demand {
 }
 
 /// Returns `None` for an annotation of ingress-nginx or of no known controller.
-pub fn classify(key: &str, value: &str) -> Option<Demand> {
+pub fn classify(key: &str, value: &str) -> Option<Requirement> {
     // Traefik ignores the case of option names.
     let key = key.to_ascii_lowercase();
     let value = value.trim().to_ascii_lowercase();
     if key == "kubernetes.io/ingress.allow-http" {
-        return (value == "false").then_some(Demand::Https);
+        return (value == "false").then_some(Requirement::Https);
     }
     // Early versions of Kong and Traefik have keys without a slash, such as `plugins.konghq.com`.
     let (domain, name) = key.split_once('/').unwrap_or((&key, &key));
@@ -103,17 +103,17 @@ pub fn classify(key: &str, value: &str) -> Option<Demand> {
     }
     let is_harmless = name.contains("cors") || name.contains("websocket");
     let is_internal = name == "scheme" && value == "internal";
-    let may_restrict =
-        is_internal || !is_harmless && RESTRICTING_WORDS.split(' ').any(|word| name.contains(word));
+    let may_restrict = is_internal
+        || !is_harmless && RESTRICTING_KEYWORDS.split(' ').any(|keyword| name.contains(keyword));
     match classify_name(name, &value) {
         _ if name == "listen-ports"
             && value.contains("\"https\"")
             && !value.contains("\"http\"") =>
         {
-            Some(Demand::Https)
+            Some(Requirement::Https)
         }
-        Demand::Https => Some(Demand::Https),
-        _ if may_restrict && !is_off(&value) => Some(Demand::Unsupported),
+        Requirement::Https => Some(Requirement::Https),
+        _ if may_restrict && !is_off(&value) => Some(Requirement::Unsupported),
         _ => None,
     }
 }
@@ -122,15 +122,17 @@ fn is_off(value: &str) -> bool {
     matches!(value, "" | "false" | "off" | "disabled")
 }
 
-fn classify_name(name: &str, value: &str) -> Demand {
+fn classify_name(name: &str, value: &str) -> Requirement {
     let is_harmless = |pattern: &str| {
         pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start))
     };
     match name {
         "whitelist-source-range" | "allowlist-source-range" | "whitelist" | "allow-list" => {
-            Demand::Allowlist
+            Requirement::Allowlist
         }
-        _ if value.is_empty() || HARMLESS_NAMES.split(' ').any(is_harmless) => Demand::Nothing,
+        _ if value.is_empty() || HARMLESS_NAMES.split(' ').any(is_harmless) => {
+            Requirement::Harmless
+        }
         "ssl-redirect"
         | "force-ssl-redirect"
         | "ssl-temporary-redirect"
@@ -139,47 +141,47 @@ fn classify_name(name: &str, value: &str) -> Demand {
         | "force-https"
         | "router.tls" => {
             if is_off(value) {
-                Demand::Nothing
+                Requirement::Harmless
             } else {
-                Demand::Https
+                Requirement::Https
             }
         }
-        "router.tls.certresolver" => Demand::Https,
-        _ if name.starts_with("router.tls.domains.") => Demand::Https,
+        "router.tls.certresolver" => Requirement::Https,
+        _ if name.starts_with("router.tls.domains.") => Requirement::Https,
         "router.entrypoints" | "frontend-entry-points" | "redirect-entry-point" | "protocols" => {
             classify_entry_points(value)
         }
         "service.serversscheme" | "protocol" | "backend-protocol" => match value {
-            "http" | "h1" | "ws" => Demand::Nothing,
-            "https" | "h1-ssl" | "wss" => Demand::BackendProtocol(Protocol::Http1Tls),
-            "h2c" | "grpc" => Demand::BackendProtocol(Protocol::Http2),
-            "h2-ssl" | "grpcs" => Demand::BackendProtocol(Protocol::Http2Tls),
-            _ => Demand::Unsupported,
+            "http" | "h1" | "ws" => Requirement::Harmless,
+            "https" | "h1-ssl" | "wss" => Requirement::BackendProtocol(Protocol::Http1Tls),
+            "h2c" | "grpc" => Requirement::BackendProtocol(Protocol::Http2),
+            "h2-ssl" | "grpcs" => Requirement::BackendProtocol(Protocol::Http2Tls),
+            _ => Requirement::Unsupported,
         },
         "server-ssl" | "secure-backends" if value == "true" => {
-            Demand::BackendProtocol(Protocol::Http1Tls)
+            Requirement::BackendProtocol(Protocol::Http1Tls)
         }
         "server-ssl" | "secure-backends" | "ssl-passthrough" | "hsts" if is_off(value) => {
-            Demand::Nothing
+            Requirement::Harmless
         }
-        "tls-minimum-protocol-version" if matches!(value, "1.1" | "1.2") => Demand::Nothing,
-        "router.pathmatcher" | "rule-type" if value == "pathprefix" => Demand::Nothing,
+        "tls-minimum-protocol-version" if matches!(value, "1.1" | "1.2") => Requirement::Harmless,
+        "router.pathmatcher" | "rule-type" if value == "pathprefix" => Requirement::Harmless,
         // Any other target may confine clients to a part of the backend.
-        "rewrite-target" | "path" if value == "/" => Demand::Nothing,
-        _ => Demand::Unsupported,
+        "rewrite-target" | "path" if value == "/" => Requirement::Harmless,
+        _ => Requirement::Unsupported,
     }
 }
 
 /// Classifies Traefik's entry points or Kong's protocols. An entry point with another name may have
 /// a private address.
-fn classify_entry_points(list: &str) -> Demand {
+fn classify_entry_points(list: &str) -> Requirement {
     let includes = |names: &[&str]| list.split(',').any(|name| names.contains(&name.trim()));
     if includes(&["web", "http", "grpc", "ws"]) {
-        Demand::Nothing
+        Requirement::Harmless
     } else if includes(&["websecure", "https", "grpcs", "wss"]) {
-        Demand::Https
+        Requirement::Https
     } else {
-        Demand::Unsupported
+        Requirement::Unsupported
     }
 }
 
@@ -188,11 +190,14 @@ pub fn restriction(annotations: &Labels) -> Option<Problem> {
     let restricts = |(key, value): &(&String, &String)| {
         matches!(
             classify(key, value),
-            Some(Demand::Https | Demand::Allowlist | Demand::Unsupported)
+            Some(Requirement::Https | Requirement::Allowlist | Requirement::Unsupported)
         )
     };
     let (key, _) = annotations.iter().find(restricts)?;
-    Some(("UnsupportedAnnotation", format!("{key} may restrict access and is not supported")))
+    Some(Problem::new(
+        "UnsupportedAnnotation",
+        format!("{key} may restrict access and is not supported"),
+    ))
 }
 
 /// The protocol that a Service's annotations specify for one of its ports.
@@ -207,9 +212,10 @@ pub fn backend_protocol(annotations: &Labels, port: &ServicePort) -> Option<Prot
         match (key.strip_prefix("projectcontour.io/upstream-protocol."), classify(key, value)?) {
             (Some("tls"), _) => lists_port().then_some(Protocol::Http1Tls),
             (Some("h2"), _) => lists_port().then_some(Protocol::Http2Tls),
-            (_, Demand::BackendProtocol(protocol @ (Protocol::Http1Tls | Protocol::Http2Tls))) => {
-                Some(protocol)
-            }
+            (
+                _,
+                Requirement::BackendProtocol(protocol @ (Protocol::Http1Tls | Protocol::Http2Tls)),
+            ) => Some(protocol),
             _ => None,
         }
     })
