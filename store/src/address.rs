@@ -26,7 +26,7 @@ impl Address {
     /// Whether the address is usable as an HTTP/2 `:authority`. For a Unix socket, etcd clients
     /// send the file name, so it must be a valid URL authority.
     #[must_use]
-    pub fn is_callable(&self) -> bool {
+    pub fn is_valid_authority(&self) -> bool {
         let Self::File(path) = self else { return true };
         let name = path.file_name().and_then(OsStr::to_str);
         name.is_some_and(|name| http::uri::Authority::try_from(name).is_ok())
@@ -88,16 +88,18 @@ impl FromStr for EndpointUrl {
     fn from_str(url: &str) -> Result<Self, UrlError> {
         let Some((scheme, rest)) = url.split_once(':') else { return Err(UrlError::Scheme) };
         let address = match scheme {
-            "http" | "https" => port(rest.strip_prefix("//").ok_or(UrlError::HostPort)?)?,
+            "http" | "https" => {
+                parse_host_port(rest.strip_prefix("//").ok_or(UrlError::HostPort)?)?
+            }
             // etcd clients also use the form `unix:NAME`.
-            "unix" | "unixs" => file(rest.strip_prefix("//").unwrap_or(rest))?,
+            "unix" | "unixs" => parse_socket_path(rest.strip_prefix("//").unwrap_or(rest))?,
             _ => return Err(UrlError::Scheme),
         };
         Ok(Self { address, tls: matches!(scheme, "https" | "unixs") })
     }
 }
 
-fn port(address: &str) -> Result<Address, UrlError> {
+fn parse_host_port(address: &str) -> Result<Address, UrlError> {
     let address = address.trim_end_matches('/');
     if address.contains('/') {
         return Err(UrlError::Path);
@@ -110,12 +112,12 @@ fn port(address: &str) -> Result<Address, UrlError> {
 }
 
 /// As in etcd, the URL's authority is the start of the socket path.
-fn file(path: &str) -> Result<Address, UrlError> {
-    let whole = |(at, _): (usize, &str)| {
-        let digits = path.as_bytes().get(at + 1..at + 3);
+fn parse_socket_path(path: &str) -> Result<Address, UrlError> {
+    let is_valid_escape = |(index, _): (usize, &str)| {
+        let digits = path.as_bytes().get(index + 1..index + 3);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    if path.contains(['?', '#']) || !path.match_indices('%').all(whole) {
+    if path.contains(['?', '#']) || !path.match_indices('%').all(is_valid_escape) {
         return Err(UrlError::Escape);
     }
     let path: Vec<u8> = percent_encoding::percent_decode_str(path).collect();
@@ -149,21 +151,24 @@ mod tests {
 
     #[test]
     fn urls_parse_to_tcp_or_unix_addresses() {
-        let place = |url: &str| url.parse::<EndpointUrl>().unwrap();
+        let endpoint = |url: &str| url.parse::<EndpointUrl>().unwrap();
         let port = |address: &str| Address::Port(address.to_owned());
-        assert_eq!(place("http://a:1"), EndpointUrl { address: port("a:1"), tls: false });
-        assert_eq!(place("https://[::1]:1/"), EndpointUrl { address: port("[::1]:1"), tls: true });
+        assert_eq!(endpoint("http://a:1"), EndpointUrl { address: port("a:1"), tls: false });
+        assert_eq!(
+            endpoint("https://[::1]:1/"),
+            EndpointUrl { address: port("[::1]:1"), tls: true }
+        );
         let file = |path: &str| Address::File(PathBuf::from(path));
         assert_eq!(
-            place("unix://localhost:m10"),
+            endpoint("unix://localhost:m10"),
             EndpointUrl { address: file("localhost:m10"), tls: false }
         );
         assert_eq!(
-            place("unixs:///run/a%20b"),
+            endpoint("unixs:///run/a%20b"),
             EndpointUrl { address: file("/run/a b"), tls: true }
         );
-        assert_eq!(place("unix://folder/name").address, file("folder/name"));
-        assert_eq!(place("unix:name").address, file("name"));
+        assert_eq!(endpoint("unix://folder/name").address, file("folder/name"));
+        assert_eq!(endpoint("unix:name").address, file("name"));
         for (url, expected) in [
             ("localhost:1", UrlError::Scheme),
             ("unixx://a", UrlError::Scheme),
@@ -186,7 +191,7 @@ mod tests {
             ("a b", false),
             ("a:1:2", false),
         ] {
-            assert_eq!(Address::File(PathBuf::from(path)).is_callable(), callable, "{path}");
+            assert_eq!(Address::File(PathBuf::from(path)).is_valid_authority(), callable, "{path}");
         }
     }
 

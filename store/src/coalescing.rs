@@ -1,9 +1,9 @@
-//! Write coalescing: a connection that sends everything written during one poll of its task (a
-//! turn) in a single write.
+//! Write coalescing: a connection that sends everything written during one poll of its task in a
+//! single write, like `TCP_CORK`.
 //!
 //! HTTP/2 flushes after each frame. Each write traverses the kernel's whole network path and costs
-//! a TLS record of its own. Invariant: data written outside a turn, or during a turn that has
-//! ended, has been sent or is waiting for the socket to become writable.
+//! a TLS record of its own. Invariant: while the connection is uncorked, all written data has been
+//! sent or is waiting for the socket to become writable.
 
 use std::cell::Cell;
 use std::io::{Error as IoError, ErrorKind, IoSlice};
@@ -18,13 +18,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 #[doc(hidden)]
 pub use self::CoalescingIo as Gathering;
 
-/// Buffered data is written before the turn ends once it reaches this many bytes.
-const GATHERED_BYTES_MAX: usize = 64 * 1024;
-/// Maximum buffer capacity that a connection keeps between turns.
-const KEPT_BYTES_MAX: usize = 4 * 1024;
+/// Buffered data is written while the connection is still corked once it reaches this many bytes.
+const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
+/// Maximum buffer capacity that a connection keeps while it is uncorked.
+const RETAINED_BYTES_MAX: usize = 4 * 1024;
 /// Capacity of the large buffer: the write threshold plus one more frame. Longer writes are
 /// accepted only in part.
-const ROOM_BYTES: usize = GATHERED_BYTES_MAX + 20 * 1024;
+const LARGE_BUFFER_BYTES: usize = FLUSH_THRESHOLD_BYTES + 20 * 1024;
 
 thread_local! {
     /// A large buffer shared by this thread's connections. Allocating one per chunk of a long
@@ -32,8 +32,8 @@ thread_local! {
     static SPARE_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// A connection that buffers writes during a turn. Clones share the connection.
-pub struct CoalescingIo<S>(Arc<Mutex<Gathered<S>>>);
+/// A connection that buffers writes while it is corked. Clones share the connection.
+pub struct CoalescingIo<S>(Arc<Mutex<Inner<S>>>);
 
 impl<S> Clone for CoalescingIo<S> {
     fn clone(&self) -> Self {
@@ -41,32 +41,31 @@ impl<S> Clone for CoalescingIo<S> {
     }
 }
 
-struct Gathered<S> {
+struct Inner<S> {
     connection: S,
     bytes: Vec<u8>,
     sent: usize,
     /// Whether the inner connection has been flushed. TLS accepts more data than the socket can
     /// take.
     is_flushed: bool,
-    is_in_turn: bool,
+    is_corked: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
-    /// Wraps a connection. Writes pass through until a turn begins.
+    /// Wraps a connection. Writes pass through until it is corked.
     pub fn new(connection: S) -> Self {
-        let (bytes, sent) = Default::default();
-        Self(Arc::new(Mutex::new(Gathered {
+        Self(Arc::new(Mutex::new(Inner {
             connection,
-            bytes,
-            sent,
+            bytes: Vec::new(),
+            sent: 0,
             is_flushed: true,
-            is_in_turn: false,
+            is_corked: false,
         })))
     }
 
-    /// Starts buffering writes until the turn ends.
-    pub fn begin_turn(&self) {
-        self.0.lock().is_in_turn = true;
+    /// Starts buffering writes until [`Self::uncork`].
+    pub fn cork(&self) {
+        self.0.lock().is_corked = true;
     }
 
     /// Writes as much buffered data as the socket accepts. If some remains, the task is woken when
@@ -74,44 +73,45 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CoalescingIo<S> {
     ///
     /// # Errors
     /// The connection is closed or broken.
-    pub fn end_turn(&self, context: &mut Context<'_>) -> Result<(), IoError> {
-        let mut gathered = self.0.lock();
-        gathered.is_in_turn = false;
-        match gathered.poll_send(context) {
+    pub fn uncork(&self, context: &mut Context<'_>) -> Result<(), IoError> {
+        let mut inner = self.0.lock();
+        inner.is_corked = false;
+        match inner.poll_send(context) {
             Poll::Ready(sent) => sent,
             Poll::Pending => Ok(()),
         }
     }
 
-    /// Polls `writer`, a future that writes to this connection, as one turn.
-    pub fn poll_turn<F: Future>(
+    /// Polls `writer`, a future that writes to this connection, with the connection corked.
+    pub fn poll_corked<F: Future>(
         &self,
         writer: Pin<&mut F>,
         context: &mut Context<'_>,
     ) -> Poll<F::Output> {
-        self.begin_turn();
-        let answer = writer.poll(context);
+        self.cork();
+        let output = writer.poll(context);
         // The read side detects a closed connection.
-        let _ = self.end_turn(context);
-        answer
+        let _ = self.uncork(context);
+        output
     }
 }
 
-impl<S: AsyncWrite + Unpin> Gathered<S> {
+impl<S: AsyncWrite + Unpin> Inner<S> {
     /// Buffers as many bytes as fit and returns their number.
-    fn gather(&mut self, slices: &[IoSlice<'_>]) -> usize {
-        let wanted: usize = slices.iter().map(|slice| slice.len()).sum();
-        let length = self.bytes.len() + wanted.min(ROOM_BYTES.saturating_sub(self.bytes.len()));
-        if length > self.bytes.capacity().max(KEPT_BYTES_MAX) {
-            let mut room = SPARE_BUFFER.take();
-            room.reserve(ROOM_BYTES);
-            room.extend_from_slice(&self.bytes);
-            self.bytes = room;
+    fn buffer_slices(&mut self, slices: &[IoSlice<'_>]) -> usize {
+        let requested_bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        let length = self.bytes.len()
+            + requested_bytes.min(LARGE_BUFFER_BYTES.saturating_sub(self.bytes.len()));
+        if length > self.bytes.capacity().max(RETAINED_BYTES_MAX) {
+            let mut large_buffer = SPARE_BUFFER.take();
+            large_buffer.reserve(LARGE_BUFFER_BYTES);
+            large_buffer.extend_from_slice(&self.bytes);
+            self.bytes = large_buffer;
         }
         let before = self.bytes.len();
         for slice in slices {
-            let taken = slice.len().min(length - self.bytes.len());
-            self.bytes.extend_from_slice(&slice[..taken]);
+            let accepted = slice.len().min(length - self.bytes.len());
+            self.bytes.extend_from_slice(&slice[..accepted]);
         }
         self.bytes.len() - before
     }
@@ -129,12 +129,12 @@ impl<S: AsyncWrite + Unpin> Gathered<S> {
         if !self.is_flushed {
             self.sent = 0;
             self.bytes.clear();
-            if self.bytes.capacity() > KEPT_BYTES_MAX {
-                let room = std::mem::take(&mut self.bytes);
+            if self.bytes.capacity() > RETAINED_BYTES_MAX {
+                let large_buffer = std::mem::take(&mut self.bytes);
                 // A buffer that grew by ordinary reallocation is too small for the next long
                 // response.
-                if room.capacity() >= ROOM_BYTES {
-                    SPARE_BUFFER.set(room);
+                if large_buffer.capacity() >= LARGE_BUFFER_BYTES {
+                    SPARE_BUFFER.set(large_buffer);
                 }
             }
             ready!(Pin::new(&mut self.connection).poll_flush(context))?;
@@ -168,14 +168,14 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<Result<usize, IoError>> {
-        let mut gathered = self.0.lock();
-        if !gathered.is_in_turn || gathered.bytes.len() >= GATHERED_BYTES_MAX {
-            ready!(gathered.poll_send(context))?;
+        let mut inner = self.0.lock();
+        if !inner.is_corked || inner.bytes.len() >= FLUSH_THRESHOLD_BYTES {
+            ready!(inner.poll_send(context))?;
         }
-        if !gathered.is_in_turn {
-            return Pin::new(&mut gathered.connection).poll_write_vectored(context, slices);
+        if !inner.is_corked {
+            return Pin::new(&mut inner.connection).poll_write_vectored(context, slices);
         }
-        Poll::Ready(Ok(gathered.gather(slices)))
+        Poll::Ready(Ok(inner.buffer_slices(slices)))
     }
 
     /// Without vectored writes, HTTP/1.1 copies a whole response, of any size, into one buffer that
@@ -184,20 +184,20 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingIo<S> {
         true
     }
 
-    /// During a turn, the flush is deferred until the turn ends.
+    /// A corked connection defers the flush until it is uncorked.
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), IoError>> {
-        let mut gathered = self.0.lock();
-        if gathered.is_in_turn {
+        let mut inner = self.0.lock();
+        if inner.is_corked {
             return Poll::Ready(Ok(()));
         }
-        ready!(gathered.poll_send(context))?;
-        Pin::new(&mut gathered.connection).poll_flush(context)
+        ready!(inner.poll_send(context))?;
+        Pin::new(&mut inner.connection).poll_flush(context)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Result<(), IoError>> {
-        let mut gathered = self.0.lock();
-        ready!(gathered.poll_send(context))?;
-        Pin::new(&mut gathered.connection).poll_shutdown(context)
+        let mut inner = self.0.lock();
+        ready!(inner.poll_send(context))?;
+        Pin::new(&mut inner.connection).poll_shutdown(context)
     }
 }
 
@@ -212,14 +212,14 @@ mod tests {
 
     use super::*;
 
-    /// Accepts all writes, as TLS does, and delivers them on flush only if `has_room` is set.
-    struct Narrow {
-        taken: Vec<u8>,
-        has_room: Arc<AtomicBool>,
+    /// Accepts all writes, as TLS does, and delivers them on flush only if `has_capacity` is set.
+    struct ThrottledIo {
+        accepted: Vec<u8>,
+        has_capacity: Arc<AtomicBool>,
         arrived: Arc<Mutex<Vec<u8>>>,
     }
 
-    impl AsyncRead for Narrow {
+    impl AsyncRead for ThrottledIo {
         fn poll_read(
             self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -229,22 +229,22 @@ mod tests {
         }
     }
 
-    impl AsyncWrite for Narrow {
+    impl AsyncWrite for ThrottledIo {
         fn poll_write(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
             bytes: &[u8],
         ) -> Poll<Result<usize, IoError>> {
-            self.taken.extend_from_slice(bytes);
+            self.accepted.extend_from_slice(bytes);
             Poll::Ready(Ok(bytes.len()))
         }
 
         fn poll_flush(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Result<(), IoError>> {
-            if !self.has_room.load(Ordering::SeqCst) {
+            if !self.has_capacity.load(Ordering::SeqCst) {
                 return Poll::Pending;
             }
-            let taken = std::mem::take(&mut self.taken);
-            self.arrived.lock().extend(taken);
+            let accepted = std::mem::take(&mut self.accepted);
+            self.arrived.lock().extend(accepted);
             Poll::Ready(Ok(()))
         }
 
@@ -258,28 +258,28 @@ mod tests {
 
     #[test]
     fn pending_data_is_flushed_once_socket_is_writable() {
-        let has_room = Arc::new(AtomicBool::new(false));
+        let has_capacity = Arc::new(AtomicBool::new(false));
         let arrived = Arc::new(Mutex::new(Vec::new()));
-        let mut gathering = CoalescingIo::new(Narrow {
-            taken: Vec::new(),
-            has_room: has_room.clone(),
+        let mut coalescing = CoalescingIo::new(ThrottledIo {
+            accepted: Vec::new(),
+            has_capacity: has_capacity.clone(),
             arrived: arrived.clone(),
         });
         let mut context = Context::from_waker(Waker::noop());
-        gathering.begin_turn();
-        assert!(Pin::new(&mut gathering).poll_write(&mut context, b"answer").is_ready());
-        assert!(gathering.end_turn(&mut context).is_ok());
+        coalescing.cork();
+        assert!(Pin::new(&mut coalescing).poll_write(&mut context, b"answer").is_ready());
+        assert!(coalescing.uncork(&mut context).is_ok());
         assert_eq!(*arrived.lock(), b"", "the socket is full");
-        has_room.store(true, Ordering::SeqCst);
-        assert!(gathering.end_turn(&mut context).is_ok());
+        has_capacity.store(true, Ordering::SeqCst);
+        assert!(coalescing.uncork(&mut context).is_ok());
         assert_eq!(*arrived.lock(), b"answer");
     }
 
     #[tokio::test]
     async fn writes_are_coalesced_in_a_turn_and_pass_through_outside() {
         let (ours, mut theirs) = duplex(1 << 20);
-        let gathering = CoalescingIo::new(ours);
-        let mut writer = gathering.clone();
+        let coalescing = CoalescingIo::new(ours);
+        let mut writer = coalescing.clone();
         let mut writing = std::pin::pin!(async {
             for _ in 0..3 {
                 writer.write_all(b"frame ").await.unwrap();
@@ -288,39 +288,42 @@ mod tests {
             tokio::task::yield_now().await;
         });
         let mut received = [0; 64];
-        tokio::join!(poll_fn(|context| gathering.poll_turn(writing.as_mut(), context)), async {
+        tokio::join!(poll_fn(|context| coalescing.poll_corked(writing.as_mut(), context)), async {
             let length = theirs.read(&mut received).await.unwrap();
             assert_eq!(&received[..length], b"frame frame frame ");
         });
         // An upgraded connection is written outside any turn.
-        gathering.clone().write_all(b"raw").await.unwrap();
+        coalescing.clone().write_all(b"raw").await.unwrap();
         let length = theirs.read(&mut received).await.unwrap();
         assert_eq!(&received[..length], b"raw");
     }
 
     #[test]
     fn long_write_is_chunked_and_buffer_stays_bounded() {
-        let has_room = Arc::new(AtomicBool::new(true));
+        let has_capacity = Arc::new(AtomicBool::new(true));
         let arrived = Arc::new(Mutex::new(Vec::new()));
-        let mut gathering =
-            CoalescingIo::new(Narrow { taken: Vec::new(), has_room, arrived: arrived.clone() });
+        let mut coalescing = CoalescingIo::new(ThrottledIo {
+            accepted: Vec::new(),
+            has_capacity,
+            arrived: arrived.clone(),
+        });
         let mut context = Context::from_waker(Waker::noop());
         let head = b"head ".as_slice();
         let long = vec![7; 1 << 20];
-        gathering.begin_turn();
+        coalescing.cork();
         let mut sent = 0;
         while sent < head.len() + long.len() {
             let slices = [&head[sent.min(head.len())..], &long[sent.saturating_sub(head.len())..]]
                 .map(IoSlice::new);
-            match Pin::new(&mut gathering).poll_write_vectored(&mut context, &slices) {
-                Poll::Ready(Ok(taken)) => sent += taken,
+            match Pin::new(&mut coalescing).poll_write_vectored(&mut context, &slices) {
+                Poll::Ready(Ok(accepted)) => sent += accepted,
                 other => panic!("{other:?}"),
             }
-            assert!(gathering.0.lock().bytes.capacity() <= 2 * ROOM_BYTES);
+            assert!(coalescing.0.lock().bytes.capacity() <= 2 * LARGE_BUFFER_BYTES);
         }
-        assert!(gathering.end_turn(&mut context).is_ok());
+        assert!(coalescing.uncork(&mut context).is_ok());
         assert_eq!(*arrived.lock(), [head, &long].concat());
-        let room = SPARE_BUFFER.take().capacity();
-        assert!((ROOM_BYTES..=2 * ROOM_BYTES).contains(&room), "{room}");
+        let capacity = SPARE_BUFFER.take().capacity();
+        assert!((LARGE_BUFFER_BYTES..=2 * LARGE_BUFFER_BYTES).contains(&capacity), "{capacity}");
     }
 }

@@ -12,24 +12,24 @@ use std::path::{Path, PathBuf};
 /// The parent of an existing directory is synced too, because the process that created the
 /// directory may have crashed before syncing. An unreadable parent is ignored only if the directory
 /// already existed.
-pub fn make(folder: &Path) -> io::Result<()> {
-    let above = above(folder);
-    let create = || DirBuilder::new().mode(0o700).create(folder);
-    let made = match create() {
+pub fn create_durably(directory: &Path) -> io::Result<()> {
+    let parent = parent(directory);
+    let create = || DirBuilder::new().mode(0o700).create(directory);
+    let created = match create() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            above.map_or(Err(error), make)?;
+            parent.map_or(Err(error), create_durably)?;
             create()
         }
-        made => made,
+        created => created,
     };
-    let is_new = made.is_ok();
-    if let Err(error) = made
-        && !folder.is_dir()
+    let is_new = created.is_ok();
+    if let Err(error) = created
+        && !directory.is_dir()
     {
         return Err(error);
     }
-    let Some(above) = above else { return Ok(()) };
-    match File::open(above).and_then(|above| above.sync_all()) {
+    let Some(parent) = parent else { return Ok(()) };
+    match File::open(parent).and_then(|parent| parent.sync_all()) {
         Err(error) if !is_new && error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
@@ -37,8 +37,8 @@ pub fn make(folder: &Path) -> io::Result<()> {
 
 /// The parent directory of a path; `.` for a bare name.
 #[must_use]
-pub fn above(path: &Path) -> Option<&Path> {
-    path.parent().map(|above| if above.as_os_str().is_empty() { Path::new(".") } else { above })
+pub fn parent(path: &Path) -> Option<&Path> {
+    path.parent().map(|parent| if parent.as_os_str().is_empty() { Path::new(".") } else { parent })
 }
 
 /// Removes a directory on drop, unless it was renamed.
@@ -70,7 +70,7 @@ impl Drop for DirectoryGuard {
         if !path.as_os_str().is_empty() {
             // Removing large files is slow, and this may run on the Raft task. Leftovers are
             // removed at the next start.
-            crate::blocking::aside(move || drop(fs::remove_dir_all(path)));
+            crate::blocking::spawn_detached(move || drop(fs::remove_dir_all(path)));
         }
     }
 }
@@ -86,8 +86,8 @@ mod tests {
     fn make_creates_parents_and_is_idempotent() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("a/b/c");
-        make(&directory).unwrap();
-        make(&directory).unwrap();
+        create_durably(&directory).unwrap();
+        create_durably(&directory).unwrap();
         assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
@@ -95,7 +95,7 @@ mod tests {
     fn make_fails_if_a_path_component_is_a_file() {
         let root = tempfile::tempdir().unwrap();
         fs::write(root.path().join("a"), b"").unwrap();
-        assert!(make(&root.path().join("a")).is_err());
-        assert!(make(&root.path().join("a/b")).is_err());
+        assert!(create_durably(&root.path().join("a")).is_err());
+        assert!(create_durably(&root.path().join("a/b")).is_err());
     }
 }

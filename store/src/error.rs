@@ -259,7 +259,7 @@ impl Error {
 
     /// Whether the request's outcome is indeterminate and a retry may resolve it.
     #[must_use]
-    pub fn is_undecided(&self) -> bool {
+    pub fn is_indeterminate(&self) -> bool {
         matches!(
             self,
             Self::LeaderChanged
@@ -270,7 +270,7 @@ impl Error {
     }
 
     /// All errors without a payload, for looking up an error by its message.
-    pub(crate) const NAMED: [Self; 56] = [
+    pub(crate) const UNIT_VARIANTS: [Self; 56] = [
         Self::EmptyKey,
         Self::KeyNotFound,
         Self::ValueProvided,
@@ -331,9 +331,9 @@ impl Error {
 
     /// Reconstructs an error from the message that another member sent.
     pub(crate) fn from_message(message: &str) -> Self {
-        Self::NAMED
+        Self::UNIT_VARIANTS
             .iter()
-            .find(|named| named.to_string() == message)
+            .find(|variant| variant.to_string() == message)
             .cloned()
             .unwrap_or_else(|| Self::Internal(message.to_owned()))
     }
@@ -351,14 +351,14 @@ mod tests {
 
     #[test]
     fn errors_round_trip_through_their_messages() {
-        for error in Error::NAMED {
+        for error in Error::UNIT_VARIANTS {
             assert_eq!(Error::from_message(&error.to_string()), error);
         }
         assert_eq!(Error::from_message("else"), Error::Internal("else".to_owned()));
     }
 
-    /// The codes and messages that etcd clients match on, in the order of [`Error::NAMED`].
-    const OF_ETCD: [(Code, &str); 55] = [
+    /// The codes and messages that etcd clients match on, in the order of [`Error::UNIT_VARIANTS`].
+    const ETCD_STATUSES: [(Code, &str); 55] = [
         (Code::InvalidArgument, "etcdserver: key is not provided"),
         (Code::InvalidArgument, "etcdserver: key not found"),
         (Code::InvalidArgument, "etcdserver: value is provided"),
@@ -431,13 +431,13 @@ mod tests {
     #[test]
     fn codes_and_messages_match_etcd() {
         // `MemberRemoved` is sent only between members.
-        let statuses: Vec<Status> = Error::NAMED
+        let statuses: Vec<Status> = Error::UNIT_VARIANTS
             .into_iter()
             .filter(|error| *error != Error::MemberRemoved)
             .map(Status::from)
             .collect();
-        assert_eq!(statuses.len(), OF_ETCD.len());
-        for (status, expected) in statuses.iter().zip(OF_ETCD) {
+        assert_eq!(statuses.len(), ETCD_STATUSES.len());
+        for (status, expected) in statuses.iter().zip(ETCD_STATUSES) {
             assert_eq!((status.code(), status.message()), expected);
         }
     }

@@ -19,6 +19,13 @@ use crate::duration;
 #[doc(hidden)]
 pub use self::FailPoint as Moment;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    evaluate as reach, evaluate_async as pass, evaluate_locked as reach_locked,
+    injected_error as failure, list as all, wait_until_unlocked as read,
+};
+
 /// A point in the code that corresponds to one of etcd's fail points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailPoint {
@@ -103,14 +110,14 @@ const NAMES: [&str; 24] = [
 /// The fail points that can return an error. No other action has an effect on them.
 const FALLIBLE: [FailPoint; 2] = [FailPoint::OpenDefragmented, FailPoint::Defragment];
 
-/// Each fail point's action: `NOTHING`, `END` (abort), `FAILURE`, or a sleep duration in
+/// Each fail point's action: `OFF`, `ABORT`, `RETURN_ERROR`, or a sleep duration in
 /// microseconds.
-static ACTS: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(NOTHING) }; NAMES.len()];
-const NOTHING: u64 = 0;
-const END: u64 = u64::MAX;
-const FAILURE: u64 = u64::MAX - 1;
+static ACTIONS: [AtomicU64; NAMES.len()] = [const { AtomicU64::new(OFF) }; NAMES.len()];
+const OFF: u64 = 0;
+const ABORT: u64 = u64::MAX;
+const RETURN_ERROR: u64 = u64::MAX - 1;
 /// The error message of each fail point in `FALLIBLE`.
-static REASONS: [Mutex<String>; FALLIBLE.len()] =
+static ERROR_MESSAGES: [Mutex<String>; FALLIBLE.len()] =
     [const { Mutex::new(String::new()) }; FALLIBLE.len()];
 
 /// Number of threads sleeping at a fail point where etcd would hold its database lock.
@@ -120,12 +127,12 @@ static UNLOCKED: Notify = Notify::const_new();
 
 /// The sleep duration set for a fail point, if any. Aborts the process if the fail point is set to
 /// `panic`.
-fn wait_at(moment: FailPoint) -> Option<Duration> {
-    match ACTS[moment as usize].load(Ordering::Relaxed) {
-        NOTHING | FAILURE => None,
-        END => {
+fn sleep_duration(point: FailPoint) -> Option<Duration> {
+    match ACTIONS[point as usize].load(Ordering::Relaxed) {
+        OFF | RETURN_ERROR => None,
+        ABORT => {
             tracing::error!(
-                fail_point = NAMES[moment as usize],
+                fail_point = NAMES[point as usize],
                 "fail point reached; aborting this member"
             );
             std::process::abort()
@@ -135,31 +142,31 @@ fn wait_at(moment: FailPoint) -> Option<Duration> {
 }
 
 /// Evaluates a fail point on a thread that may block.
-pub fn reach(moment: FailPoint) {
-    if let Some(time) = wait_at(moment) {
-        std::thread::sleep(time);
+pub fn evaluate(point: FailPoint) {
+    if let Some(delay) = sleep_duration(point) {
+        std::thread::sleep(delay);
     }
 }
 
 /// Evaluates a fail point in an async task.
-pub async fn pass(moment: FailPoint) {
-    if let Some(time) = wait_at(moment) {
-        tokio::time::sleep(time).await;
+pub async fn evaluate_async(point: FailPoint) {
+    if let Some(delay) = sleep_duration(point) {
+        tokio::time::sleep(delay).await;
     }
 }
 
 /// Evaluates a fail point on a thread that may block, and blocks reads while it sleeps.
-pub fn reach_locked(moment: FailPoint) {
-    if let Some(time) = wait_at(moment) {
+pub fn evaluate_locked(point: FailPoint) {
+    if let Some(delay) = sleep_duration(point) {
         LOCKED.fetch_add(1, Ordering::Relaxed);
-        std::thread::sleep(time);
+        std::thread::sleep(delay);
         LOCKED.fetch_sub(1, Ordering::Relaxed);
         UNLOCKED.notify_waiters();
     }
 }
 
-/// Called before a read. Waits while any thread sleeps in `reach_locked`.
-pub async fn read() {
+/// Called before a read. Waits while any thread sleeps in `evaluate_locked`.
+pub async fn wait_until_unlocked() {
     while LOCKED.load(Ordering::Relaxed) > 0 {
         let unlocked = UNLOCKED.notified();
         // Check again: a notification sent before `notified()` is lost.
@@ -170,13 +177,16 @@ pub async fn read() {
 }
 
 /// The error message, if the fail point is set to return one.
-pub fn failure(moment: FailPoint) -> Option<String> {
-    let fails = ACTS[moment as usize].load(Ordering::Relaxed) == FAILURE;
-    reason(moment as usize).filter(|_| fails).map(|reason| reason.lock().clone())
+pub fn injected_error(point: FailPoint) -> Option<String> {
+    let fails = ACTIONS[point as usize].load(Ordering::Relaxed) == RETURN_ERROR;
+    error_message(point as usize).filter(|_| fails).map(|message| message.lock().clone())
 }
 
-fn reason(place: usize) -> Option<&'static Mutex<String>> {
-    FALLIBLE.iter().position(|moment| *moment as usize == place).map(|position| &REASONS[position])
+fn error_message(index: usize) -> Option<&'static Mutex<String>> {
+    FALLIBLE
+        .iter()
+        .position(|point| *point as usize == index)
+        .map(|position| &ERROR_MESSAGES[position])
 }
 
 /// Sets fail points from gofail's syntax: `name=term` pairs separated by semicolons.
@@ -184,9 +194,9 @@ fn reason(place: usize) -> Option<&'static Mutex<String>> {
 /// # Errors
 /// Describes the first invalid pair.
 pub fn set_all(text: &str) -> Result<(), String> {
-    text.split(';').filter(|one| !one.is_empty()).try_for_each(|one| {
+    text.split(';').filter(|pair| !pair.is_empty()).try_for_each(|pair| {
         let (name, term) =
-            one.split_once('=').ok_or_else(|| format!("{one:?} is not of the form NAME=TERM"))?;
+            pair.split_once('=').ok_or_else(|| format!("{pair:?} is not of the form NAME=TERM"))?;
         set(name, term)
     })
 }
@@ -196,54 +206,56 @@ pub fn set_all(text: &str) -> Result<(), String> {
 /// # Errors
 /// The name is unknown or the term is invalid.
 pub fn set(name: &str, term: &str) -> Result<(), String> {
-    let place = NAMES
+    let index = NAMES
         .iter()
-        .position(|known| *known == name)
+        .position(|candidate| *candidate == name)
         .ok_or_else(|| format!("unknown fail point {name}"))?;
-    let act = match (reason(place), returned(term)) {
-        (Some(reason), Some(text)) => {
-            text.clone_into(&mut reason.lock());
-            FAILURE
+    let action = match (error_message(index), parse_return(term)) {
+        (Some(message), Some(text)) => {
+            text.clone_into(&mut message.lock());
+            RETURN_ERROR
         }
         _ => parse(term)
             .ok_or_else(|| format!("invalid term {term:?}: expected panic, sleep(...) or off"))?,
     };
-    ACTS[place].store(act, Ordering::Relaxed);
+    ACTIONS[index].store(action, Ordering::Relaxed);
     Ok(())
 }
 
 /// Extracts the text from a gofail term of the form `return("text")`.
-fn returned(term: &str) -> Option<&str> {
+fn parse_return(term: &str) -> Option<&str> {
     term.trim().strip_prefix("return(\"")?.strip_suffix("\")")
 }
 
 fn parse(term: &str) -> Option<u64> {
     match term.trim() {
-        "panic" => Some(END),
-        "off" | "" => Some(NOTHING),
+        "panic" => Some(ABORT),
+        "off" | "" => Some(OFF),
         term => {
-            let time = term.strip_prefix("sleep(")?.strip_suffix(')')?;
-            let time = match time.parse() {
+            let argument = term.strip_prefix("sleep(")?.strip_suffix(')')?;
+            let delay = match argument.parse() {
                 Ok(milliseconds) => Duration::from_millis(milliseconds),
-                Err(_) => duration::parse(time.trim_matches('"'))?,
+                Err(_) => duration::parse(argument.trim_matches('"'))?,
             };
-            u64::try_from(time.as_micros()).ok().filter(|microseconds| *microseconds < FAILURE)
+            u64::try_from(delay.as_micros())
+                .ok()
+                .filter(|microseconds| *microseconds < RETURN_ERROR)
         }
     }
 }
 
 /// Lists all fail points with their terms. An empty term means disabled.
-pub fn all() -> impl Iterator<Item = (&'static str, String)> {
-    let shown = |(place, act): (usize, &AtomicU64)| match act.load(Ordering::Relaxed) {
-        NOTHING => String::new(),
-        END => "panic".to_owned(),
-        FAILURE => format!(
+pub fn list() -> impl Iterator<Item = (&'static str, String)> {
+    let format_term = |(index, action): (usize, &AtomicU64)| match action.load(Ordering::Relaxed) {
+        OFF => String::new(),
+        ABORT => "panic".to_owned(),
+        RETURN_ERROR => format!(
             "return({:?})",
-            reason(place).map(|reason| reason.lock().clone()).unwrap_or_default()
+            error_message(index).map(|message| message.lock().clone()).unwrap_or_default()
         ),
         microseconds => format!("sleep(\"{}ms\")", microseconds / 1000),
     };
-    NAMES.into_iter().zip(ACTS.iter().enumerate().map(shown))
+    NAMES.into_iter().zip(ACTIONS.iter().enumerate().map(format_term))
 }
 
 #[cfg(test)]
@@ -253,13 +265,10 @@ mod tests {
 
     #[test]
     fn gofail_terms_are_parsed() {
-        assert_eq!(parse("panic"), Some(END));
+        assert_eq!(parse("panic"), Some(ABORT));
         assert_eq!(parse(r#"sleep("1s")"#), Some(1_000_000));
         assert_eq!(parse("sleep(30)"), Some(30_000));
-        assert_eq!(
-            (parse("off"), parse("return(1)"), parse("sleep(x)")),
-            (Some(NOTHING), None, None)
-        );
+        assert_eq!((parse("off"), parse("return(1)"), parse("sleep(x)")), (Some(OFF), None, None));
     }
 
     #[test]
@@ -268,20 +277,20 @@ mod tests {
         let name = NAMES[FailPoint::BeforeDefragment as usize];
         set_all(&format!("{name}=sleep(1)")).unwrap();
         assert_eq!(
-            all().find(|(known, _)| *known == name),
+            list().find(|(candidate, _)| *candidate == name),
             Some((name, "sleep(\"1ms\")".to_owned()))
         );
-        assert_eq!(wait_at(FailPoint::BeforeDefragment), Some(Duration::from_millis(1)));
+        assert_eq!(sleep_duration(FailPoint::BeforeDefragment), Some(Duration::from_millis(1)));
         set(name, "off").unwrap();
-        assert_eq!(wait_at(FailPoint::BeforeDefragment), None);
+        assert_eq!(sleep_duration(FailPoint::BeforeDefragment), None);
         set("nowhere", "panic").unwrap_err();
         let name = NAMES[FailPoint::Defragment as usize];
         set(name, r#"return("no space")"#).unwrap();
         assert_eq!(
-            all().find(|(known, _)| *known == name),
+            list().find(|(candidate, _)| *candidate == name),
             Some((name, r#"return("no space")"#.to_owned()))
         );
         set(name, "off").unwrap();
-        assert_eq!(failure(FailPoint::Defragment), None);
+        assert_eq!(injected_error(FailPoint::Defragment), None);
     }
 }

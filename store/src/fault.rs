@@ -6,6 +6,13 @@
 #[doc(hidden)]
 pub use self::InjectedBug as Mistake;
 
+// Released names, kept for backward compatibility.
+#[cfg(feature = "simulation")]
+#[doc(hidden)]
+pub use self::inject as make;
+#[doc(hidden)]
+pub use self::is_injected as makes;
+
 /// A bug that the simulation can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -38,24 +45,24 @@ pub enum InjectedBug {
 }
 
 #[cfg(feature = "simulation")]
-static MADE: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
+static INJECTED: std::sync::atomic::AtomicU8 = std::sync::atomic::AtomicU8::new(0);
 
 /// Enables an injected bug for the whole process.
 #[cfg(feature = "simulation")]
-pub fn make(mistake: InjectedBug) {
-    MADE.store(mistake as u8, std::sync::atomic::Ordering::SeqCst);
+pub fn inject(bug: InjectedBug) {
+    INJECTED.store(bug as u8, std::sync::atomic::Ordering::SeqCst);
 }
 
 /// Whether an injected bug is enabled.
 #[cfg(feature = "simulation")]
 #[must_use]
-pub fn makes(mistake: InjectedBug) -> bool {
-    MADE.load(std::sync::atomic::Ordering::SeqCst) == mistake as u8
+pub fn is_injected(bug: InjectedBug) -> bool {
+    INJECTED.load(std::sync::atomic::Ordering::SeqCst) == bug as u8
 }
 
 /// Whether an injected bug is enabled: never, in this build.
 #[cfg(not(feature = "simulation"))]
 #[must_use]
-pub const fn makes(_: InjectedBug) -> bool {
+pub const fn is_injected(_: InjectedBug) -> bool {
     false
 }

@@ -12,7 +12,8 @@
 //! use kontiki_proto::etcdserverpb::PutRequest;
 //! use kontiki_store::{EndpointUrl, Options, Service, kv::Kv};
 //!
-//! let (client, peer): (EndpointUrl, EndpointUrl) = ("http://127.0.0.1:2379".parse()?, "http://127.0.0.1:2380".parse()?);
+//! let client: EndpointUrl = "http://127.0.0.1:2379".parse()?;
+//! let peer: EndpointUrl = "http://127.0.0.1:2380".parse()?;
 //! let mut options = Options::new("a", "a.data".into(), client, peer);
 //! options.initial_cluster = vec![("a".into(), "http://127.0.0.1:2380".into())];
 //! let store = Service::start(options).await?;
@@ -42,6 +43,7 @@ pub mod memory;
 pub mod metrics;
 pub mod mvcc;
 pub mod raft;
+mod released_names;
 pub mod remote;
 pub mod scheduling;
 pub mod service;

@@ -2,6 +2,14 @@
 
 use std::time::Duration;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    CLIENT_RESPONSE_BYTES_MAX as CLIENT_ANSWER_BYTES_MAX, KEYS_PER_SPAN as KEYS_FOR_A_SPAN,
+    SNAPSHOT_CHUNK_BYTES as SNAPSHOT_PART_BYTES, SPAN_DELTAS_MAX as SPAN_STEPS_MAX,
+    SPANS_BASELINE as SPANS_ALWAYS, WATCH_CHUNK_BYTES as WATCH_PIECE_BYTES,
+};
+
 /// Operations in one branch of a transaction: etcd's default.
 pub const TXN_OPERATIONS_MAX: usize = 128;
 
@@ -29,7 +37,7 @@ pub const WATCH_QUEUE_MAX: usize = 16;
 
 /// Size at which a stream's buffered watch responses are sent as one chunk. A single response may
 /// be larger.
-pub const WATCH_PIECE_BYTES: usize = 32 * 1024;
+pub const WATCH_CHUNK_BYTES: usize = 32 * 1024;
 
 /// Events in one watch response, unless one revision alone has more.
 pub const WATCH_BATCH_EVENTS_MAX: usize = 1000;
@@ -95,17 +103,17 @@ pub const SPAN_KEYS: usize = 512;
 
 /// Maximum number of key-count changes that a span retains, one per revision, at 16 bytes each.
 /// Counting at a revision older than the retained changes scans the span once.
-pub const SPAN_STEPS_MAX: usize = 128;
+pub const SPAN_DELTAS_MAX: usize = 128;
 
 /// Maximum length of the key at which a span begins.
 pub const SPAN_BOUND_BYTES_MAX: usize = 1024;
 
 /// One span is allowed per this many stored keys. A span takes at most 3.3 KB, which is under 40
 /// bytes per key.
-pub const KEYS_FOR_A_SPAN: usize = 128;
+pub const KEYS_PER_SPAN: usize = 128;
 
 /// Number of spans allowed regardless of the number of keys.
-pub const SPANS_ALWAYS: usize = 64;
+pub const SPANS_BASELINE: usize = 64;
 
 /// Maximum size of a message between peers. Large enough for a batch of large entries.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -115,10 +123,10 @@ pub const PEER_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub const APPEND_BYTES_MAX: usize = 1024 * 1024;
 
 /// Size of one chunk of a snapshot file.
-pub const SNAPSHOT_PART_BYTES: usize = 256 * 1024;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Size of one response to a client. As in etcd, range responses may be very large.
-pub const CLIENT_ANSWER_BYTES_MAX: usize = 512 * 1024 * 1024;
+pub const CLIENT_RESPONSE_BYTES_MAX: usize = 512 * 1024 * 1024;
 
 /// Watches on one stream.
 pub const WATCHES_PER_STREAM_MAX: usize = 10_000;

@@ -7,6 +7,10 @@
 //! here, which the apply code checks. Invariant: a cluster's version never decreases, and no member
 //! applies an entry of a version that it does not support.
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::upgrade_target as next;
+
 /// A version of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogVersion(u32);
@@ -23,7 +27,7 @@ impl LogVersion {
     pub const NEWEST: Self = Self::BOUND_CHECKPOINTS;
 
     /// Converts from the wire format, in which an omitted value means the first version.
-    pub(crate) fn of(number: u32) -> Self {
+    pub(crate) fn from_wire(number: u32) -> Self {
         Self(number).max(Self::FIRST)
     }
 
@@ -73,11 +77,11 @@ impl Default for Versions {
 
 impl Versions {
     /// Fails if the member does not support the cluster's version.
-    pub fn new(cluster: LogVersion, own: LogVersion) -> Result<Self, TooOld> {
-        if cluster > own {
-            Err(TooOld::Version { cluster: cluster.0, own: own.0 })
+    pub fn new(cluster: LogVersion, supported: LogVersion) -> Result<Self, TooOld> {
+        if cluster > supported {
+            Err(TooOld::Version { cluster: cluster.0, own: supported.0 })
         } else {
-            Ok(Self { cluster, own })
+            Ok(Self { cluster, own: supported })
         }
     }
 }
@@ -85,10 +89,10 @@ impl Versions {
 /// The version that a cluster can upgrade to, given each member's newest supported version. A
 /// member that has not reported a version is assumed to support only `LogVersion::FIRST`.
 #[must_use]
-pub fn next(cluster: LogVersion, members: &[Option<LogVersion>]) -> Option<LogVersion> {
+pub fn upgrade_target(cluster: LogVersion, members: &[Option<LogVersion>]) -> Option<LogVersion> {
     members
         .iter()
-        .map(|known| known.unwrap_or(LogVersion::FIRST))
+        .map(|version| version.unwrap_or(LogVersion::FIRST))
         .min()
         .filter(|lowest| *lowest > cluster)
 }
@@ -112,9 +116,10 @@ mod tests {
             (1, vec![], None),
         ];
         for (cluster, members, wanted) in cases {
-            let known: Vec<_> = members.iter().map(|known| known.map(LogVersion::of)).collect();
+            let versions: Vec<_> =
+                members.iter().map(|versions| versions.map(LogVersion::from_wire)).collect();
             assert_eq!(
-                next(LogVersion(cluster), &known),
+                upgrade_target(LogVersion(cluster), &versions),
                 wanted.map(LogVersion),
                 "{cluster} with {members:?}"
             );
@@ -127,7 +132,7 @@ mod tests {
             [(0, 0, true), (1, 0, true), (1, 2, true), (2, 2, true), (2, 0, false), (3, 2, false)]
         {
             assert_eq!(
-                Versions::new(LogVersion::of(cluster), LogVersion::of(own)).is_ok(),
+                Versions::new(LogVersion::from_wire(cluster), LogVersion::from_wire(own)).is_ok(),
                 follows,
                 "{cluster} with {own}"
             );

@@ -18,6 +18,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixSocket, Un
 
 use crate::address::Address;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{canonical_address as caller, check_fd_limit as with_room};
+
 /// The kernel's limit on the length of a Unix socket path.
 const PATH_BYTES_MAX: usize = 107;
 
@@ -29,12 +33,12 @@ pub const BACKLOG: u32 = 4096;
 const RESERVED_FDS: u64 = 150;
 
 /// Listens on a TCP port with a large backlog. A wildcard address is dual-stack, as in Go; use
-/// [`caller`] to normalize remote addresses.
+/// [`canonical_address`] to normalize remote addresses.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED
-        && let Ok(both) = listen_on((Ipv6Addr::UNSPECIFIED, address.port()).into())
+        && let Ok(dual_stack) = listen_on((Ipv6Addr::UNSPECIFIED, address.port()).into())
     {
-        return Ok(both);
+        return Ok(dual_stack);
     }
     // A specific address, or the fallback for a host without IPv6.
     listen_on(address)
@@ -42,7 +46,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Converts an IPv4-mapped remote address from a dual-stack socket to plain IPv4.
 #[must_use]
-pub fn caller(address: SocketAddr) -> SocketAddr {
+pub fn canonical_address(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, address.port()).into(),
         IpAddr::V6(_) => address,
@@ -61,7 +65,7 @@ fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// `TCP_USER_TIMEOUT` of connections with keepalive, in milliseconds.
-const SILENCE_MAX_MS: u32 = 2000;
+const USER_TIMEOUT_MS: u32 = 2000;
 
 /// Enables TCP keepalive, so that the connection closes soon after the remote host fails. A hung
 /// remote process is not detected, because its kernel acknowledges the probes.
@@ -71,7 +75,7 @@ pub(crate) fn enable_keepalive(stream: &TcpStream) {
         sockopt::set_socket_keepalive(stream, true)?;
         sockopt::set_tcp_keepidle(stream, second)?;
         sockopt::set_tcp_keepintvl(stream, second)?;
-        sockopt::set_tcp_user_timeout(stream, SILENCE_MAX_MS)
+        sockopt::set_tcp_user_timeout(stream, USER_TIMEOUT_MS)
     };
     // The connection still works; failures are just detected later.
     if let Err(error) = set() {
@@ -112,13 +116,15 @@ pub enum Bound {
 
 impl Bound {
     /// Binds `address`, removing a stale socket file first.
-    pub async fn to(address: &Address) -> Result<Self, BindError> {
+    pub async fn bind(address: &Address) -> Result<Self, BindError> {
         match address {
-            Address::Port(address) => Ok(Self::Port(listen_on_one(address).await?.into_std()?)),
+            Address::Port(address) => {
+                Ok(Self::Port(resolve_and_listen(address).await?.into_std()?))
+            }
             Address::File(path) => {
                 remove_stale_socket(path).await?;
                 // As in etcd, the process's umask controls access.
-                let listener = listen_in_file(path).map_err(BindError::File)?;
+                let listener = listen_unix(path).map_err(BindError::File)?;
                 let file = SocketFile::new(path).map_err(BindError::File)?;
                 Ok(Self::File(listener, file))
             }
@@ -137,18 +143,18 @@ impl Bound {
 }
 
 /// Resolves `name` and listens on the first address that can be bound.
-async fn listen_on_one(name: &str) -> io::Result<TcpListener> {
-    let mut refused = io::Error::new(io::ErrorKind::InvalidInput, "the host has no address");
+async fn resolve_and_listen(name: &str) -> io::Result<TcpListener> {
+    let mut last_error = io::Error::new(io::ErrorKind::InvalidInput, "the host has no address");
     for address in tokio::net::lookup_host(name).await? {
         match listen(address) {
             Ok(listener) => return Ok(listener),
-            Err(error) => refused = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
-fn listen_in_file(path: &Path) -> io::Result<StdUnixListener> {
+fn listen_unix(path: &Path) -> io::Result<StdUnixListener> {
     let socket = UnixSocket::new_stream()?;
     socket.bind(path)?;
     socket.listen(BACKLOG)?.into_std()
@@ -163,7 +169,7 @@ async fn remove_stale_socket(path: &Path) -> Result<(), BindError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(BindError::File(error)),
         // etcd removes any file at the path, so a typo could destroy data.
-        Ok(found) if !found.file_type().is_socket() => return Err(BindError::NoSocket),
+        Ok(metadata) if !metadata.file_type().is_socket() => return Err(BindError::NoSocket),
         Ok(_) => {}
     }
     match UnixStream::connect(path).await {
@@ -188,19 +194,25 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Guard that removes this process's Unix socket file when dropped.
 pub struct SocketFile {
     path: PathBuf,
-    /// Device and inode number, to detect that another process has replaced the file.
-    identity: (u64, u64),
+    /// Used to detect that another process has replaced the file.
+    id: FileId,
+}
+
+#[derive(PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 impl SocketFile {
     fn new(path: &Path) -> io::Result<Self> {
-        Ok(Self { path: path.to_owned(), identity: identity(path)? })
+        Ok(Self { path: path.to_owned(), id: file_id(path)? })
     }
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if identity(&self.path).is_ok_and(|found| found == self.identity)
+        if file_id(&self.path).is_ok_and(|id| id == self.id)
             && let Err(error) = remove(&self.path)
         {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a socket file");
@@ -208,8 +220,8 @@ impl Drop for SocketFile {
     }
 }
 
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
-    path.symlink_metadata().map(|found| (found.dev(), found.ino()))
+fn file_id(path: &Path) -> io::Result<FileId> {
+    path.symlink_metadata().map(|metadata| FileId { device: metadata.dev(), inode: metadata.ino() })
 }
 
 /// A TCP or Unix socket listener.
@@ -242,19 +254,21 @@ impl Listener {
     /// Accepts the next connection. Fails if it would use a reserved file descriptor.
     pub async fn accept(&self) -> io::Result<Accepted> {
         match self {
-            Self::Port(listener) => with_room(listener.accept().await?.0).map(Accepted::Port),
-            Self::File(listener, _) => with_room(listener.accept().await?.0).map(Accepted::File),
+            Self::Port(listener) => check_fd_limit(listener.accept().await?.0).map(Accepted::Port),
+            Self::File(listener, _) => {
+                check_fd_limit(listener.accept().await?.0).map(Accepted::File)
+            }
         }
     }
 }
 
 /// Closes the connection and returns `EMFILE` if its file descriptor is near the process's limit.
 /// The remaining descriptors are reserved for the log.
-pub fn with_room<S: AsFd>(stream: S) -> io::Result<S> {
-    let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
+pub fn check_fd_limit<S: AsFd>(stream: S) -> io::Result<S> {
+    let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     // The kernel allocates the lowest free descriptor.
-    let number = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(u64::MAX);
-    if number < most.saturating_sub(RESERVED_FDS).max(most / 2) {
+    let fd = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or(u64::MAX);
+    if fd < limit.saturating_sub(RESERVED_FDS).max(limit / 2) {
         Ok(stream)
     } else {
         Err(Errno::EMFILE.into())
@@ -268,8 +282,8 @@ mod tests {
 
     use super::*;
 
-    async fn refusal(path: &Path) -> BindError {
-        match Bound::to(&Address::File(path.to_owned())).await {
+    async fn bind_error(path: &Path) -> BindError {
+        match Bound::bind(&Address::File(path.to_owned())).await {
             Ok(_) => panic!("{} was taken", path.display()),
             Err(error) => error,
         }
@@ -282,12 +296,11 @@ mod tests {
         let mut connected = Vec::new();
         // Nothing accepts, so connections stay in the backlog. A client that does not fit retries
         // after a second.
-        for number in 0..1_000 {
+        for fd in 0..1_000 {
             let connecting =
                 tokio::time::timeout(Duration::from_millis(800), TcpStream::connect(address)).await;
-            connected.push(
-                connecting.unwrap_or_else(|_| panic!("client {number} has no place")).unwrap(),
-            );
+            connected
+                .push(connecting.unwrap_or_else(|_| panic!("client {fd} has no place")).unwrap());
         }
     }
 
@@ -296,31 +309,31 @@ mod tests {
         let listener = listen("0.0.0.0:0".parse().unwrap()).unwrap();
         let port = listener.local_addr().unwrap().port();
         // A machine may have no IPv6.
-        let has_both = std::net::TcpListener::bind("[::1]:0").is_ok();
-        for from in ["127.0.0.1", "::1"].into_iter().take(if has_both { 2 } else { 1 }) {
+        let is_dual_stack = std::net::TcpListener::bind("[::1]:0").is_ok();
+        for from in ["127.0.0.1", "::1"].into_iter().take(if is_dual_stack { 2 } else { 1 }) {
             let ip: IpAddr = from.parse().unwrap();
             let _client = TcpStream::connect((ip, port)).await.unwrap();
-            assert_eq!(caller(listener.accept().await.unwrap().1).ip(), ip);
+            assert_eq!(canonical_address(listener.accept().await.unwrap().1).ip(), ip);
         }
     }
 
     #[tokio::test]
     async fn connection_using_a_reserved_file_descriptor_is_rejected() {
         let (near, _far) = UnixStream::pair().unwrap();
-        let (most, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        let last = i32::try_from(most).unwrap() - 10;
+        let (limit, _) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        let last = i32::try_from(limit).unwrap() - 10;
         let high = rustix::io::fcntl_dupfd_cloexec(&near, last).unwrap();
-        assert!(with_room(near).is_ok());
-        assert_eq!(with_room(high).unwrap_err().raw_os_error(), Some(Errno::EMFILE as i32));
+        assert!(check_fd_limit(near).is_ok());
+        assert_eq!(check_fd_limit(high).unwrap_err().raw_os_error(), Some(Errno::EMFILE as i32));
     }
 
     #[tokio::test]
     async fn socket_file_is_removed_when_listener_is_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s");
-        let listener = Bound::to(&Address::File(path.clone())).await.unwrap().listen().unwrap();
+        let listener = Bound::bind(&Address::File(path.clone())).await.unwrap().listen().unwrap();
         assert_eq!(listener.address().unwrap(), Address::File(path.clone()));
-        assert!(matches!(refusal(&path).await, BindError::Taken));
+        assert!(matches!(bind_error(&path).await, BindError::Taken));
         drop(listener);
         assert!(!path.exists());
     }
@@ -332,7 +345,7 @@ mod tests {
         // The standard library leaves the file behind, like a killed process.
         drop(StdUnixListener::bind(&path).unwrap());
         assert!(path.exists());
-        let listener = Bound::to(&Address::File(path.clone())).await.unwrap();
+        let listener = Bound::bind(&Address::File(path.clone())).await.unwrap();
         // The listener must not remove another socket that has replaced its socket file.
         std::fs::remove_file(&path).unwrap();
         let other = StdUnixListener::bind(&path).unwrap();
@@ -342,11 +355,11 @@ mod tests {
 
         let text = directory.path().join("text");
         std::fs::write(&text, "precious").unwrap();
-        assert!(matches!(refusal(&text).await, BindError::NoSocket));
+        assert!(matches!(bind_error(&text).await, BindError::NoSocket));
         assert_eq!(std::fs::read_to_string(&text).unwrap(), "precious");
-        assert!(matches!(refusal(&directory.path().join("none/s")).await, BindError::File(_)));
+        assert!(matches!(bind_error(&directory.path().join("none/s")).await, BindError::File(_)));
         assert!(matches!(
-            refusal(&directory.path().join("s".repeat(PATH_BYTES_MAX))).await,
+            bind_error(&directory.path().join("s".repeat(PATH_BYTES_MAX))).await,
             BindError::TooLong
         ));
     }

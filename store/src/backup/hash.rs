@@ -19,7 +19,7 @@ use super::sort::{Sorted, Sorter};
 use super::{BackupError, schema, version};
 use crate::error::Error;
 use crate::limits::HASHED_BYTES_MAX;
-use crate::state::database::{CLEANED, Database, KEYS, StateError};
+use crate::state::database::{Database, FINISHED_COMPACTION, KEYS, StateError};
 use crate::state::store::State;
 use crate::state::{keys, operations};
 
@@ -63,7 +63,7 @@ impl Hashes {
     /// concurrently. Blocks.
     pub fn keep(&self, state: &State, database: &Database, compacted: i64) {
         let hashed = || {
-            let cleaned = database.number(CLEANED)?;
+            let cleaned = database.read_i64(FINISHED_COMPACTION)?;
             let is_whole =
                 !database.torn.load(Ordering::Relaxed) && database.bytes() <= HASHED_BYTES_MAX;
             let hash = (is_whole && cleaned < compacted)
@@ -97,10 +97,10 @@ fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
         // than these revisions.
         let compacted = state.compacted();
         let current = state.current_revision();
-        let revision = operations::readable(revision, current, compacted)?;
+        let revision = operations::resolve_revision(revision, current, compacted)?;
         let hash =
             hash(state, &state.database(), revision, compacted).map_err(|error| match error {
-                BackupError::State(error) => state.unreadable(&error),
+                BackupError::State(error) => state.report_read_error(&error),
                 error => Error::Internal(error.to_string()),
             });
         if state.compacted() == compacted {
@@ -118,7 +118,7 @@ fn hash(
 ) -> Result<u32, BackupError> {
     // Dropped after the file is closed: some file systems cannot remove a directory while one of
     // its files is open.
-    let directory = state.outgoing();
+    let directory = state.outgoing_directory();
     std::fs::create_dir(directory.path())?;
     let file = File::options()
         .read(true)
@@ -211,7 +211,7 @@ fn sort(
     let mut is_anything_there = false;
     while let Some((key, value)) = stored.item() {
         let (key, at) = keys::split(key).ok_or(StateError::Damaged("key"))?;
-        let is_removal = keys::is_removal(value);
+        let is_removal = keys::is_tombstone(value);
         // The newest change of a key comes first.
         let is_last = at <= revision && key != last.as_slice();
         if is_last {
@@ -254,8 +254,8 @@ mod tests {
     use kontiki_proto::kontiki::store::v1::proposal::Operation;
 
     use super::*;
-    use crate::state::compact::Pace;
-    use crate::state::tests::Real;
+    use crate::state::compact::Throttle;
+    use crate::state::tests::TestState;
 
     fn change(requests: Vec<pb::request_op::Request>) -> Operation {
         let success =
@@ -280,20 +280,20 @@ mod tests {
     /// Members physically remove compacted history at different times.
     #[test]
     fn hash_is_unchanged_by_physical_compaction() {
-        let mut real = Real::new();
-        let state = real.state.clone().unwrap();
+        let mut store = TestState::new();
+        let state = store.state.clone().unwrap();
         let changes = [
             vec![put("c"), put("b"), put("a")],
             vec![put("b"), delete("c")],
             vec![put("e"), put("d"), delete("a")],
             vec![put("f"), delete("b")],
         ];
-        real.apply(&changes.map(change));
+        store.apply(&changes.map(change));
         for revision in 2..=5 {
-            real.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
+            store.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
             let hashes = || (revision..=5).map(|at| of(&state, at).unwrap()).collect::<Vec<_>>();
             let before = hashes();
-            state.clean_all(&Pace::default());
+            state.finish_compaction(&Throttle::default());
             assert_eq!(hashes(), before, "compacted up to {revision}");
         }
     }
@@ -302,9 +302,9 @@ mod tests {
     /// be recomputed.
     #[test]
     fn hash_at_compact_revision_is_cached_without_prior_request() {
-        let mut real = Real::new();
-        let state = real.state.clone().unwrap();
-        real.apply(
+        let mut store = TestState::new();
+        let state = store.state.clone().unwrap();
+        store.apply(
             &[
                 vec![put("a")],
                 vec![put("a")],
@@ -316,14 +316,14 @@ mod tests {
         );
         for (revision, is_interrupted) in [(3, false), (4, true), (5, false)] {
             let before = of(&state, revision).unwrap();
-            real.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
+            store.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
             if is_interrupted {
-                let pace = Pace { step: 1, ..Pace::default() };
-                pace.stop.cancel();
-                state.clean_all(&pace);
+                let throttle = Throttle { step: 1, ..Throttle::default() };
+                throttle.stop.cancel();
+                state.finish_compaction(&throttle);
                 state.hashes.0.lock().clear();
             }
-            state.clean_all(&Pace::default());
+            state.finish_compaction(&Throttle::default());
             assert_eq!(
                 state.hashes.of(&state, revision).unwrap() != before,
                 is_interrupted,

@@ -9,7 +9,7 @@ use std::fs::{File, TryLockError};
 use super::{BackupError, fill, schema::SnapshotMetadata, unapplied, wal};
 use crate::raft::types::Entry;
 use crate::service::Options;
-use crate::service::identity::Begin;
+use crate::service::identity::Identity;
 
 /// The subdirectory of the data directory that holds etcd's files.
 pub(super) const ETCD_MEMBER_DIR: &str = "member";
@@ -45,7 +45,10 @@ pub fn take_over(options: &Options) -> Result<bool, BackupError> {
 }
 
 /// Returns the member's identity and the WAL entries that are missing from the database.
-fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Entry>), BackupError> {
+fn begin(
+    described: &SnapshotMetadata,
+    log: &wal::Log,
+) -> Result<(Identity, Vec<Entry>), BackupError> {
     if described.is_corrupt {
         return Err(BackupError::Corrupt);
     }
@@ -70,7 +73,7 @@ fn begin(described: &SnapshotMetadata, log: &wal::Log) -> Result<(Begin, Vec<Ent
     }
     let missing = unapplied::entries(log, described.members.len() == 1).map_err(behind)?;
     Ok((
-        Begin {
+        Identity {
             cluster_id: log.cluster_id,
             member_id: log.member_id,
             members: described.members.clone(),
@@ -243,7 +246,7 @@ mod tests {
             fill_state(file, &state, None, |_| Err(BackupError::Unwanted)),
             Err(BackupError::Unwanted)
         ));
-        assert!(directories::current(&state).unwrap_err().is_damage());
+        assert!(directories::current(&state).unwrap_err().is_corruption());
     }
 
     #[test]

@@ -32,7 +32,7 @@ use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use crate::raft::types::Entry;
-use crate::service::identity::{self, Begin};
+use crate::service::identity::{self, Identity};
 use crate::service::{Options, StartError};
 use crate::state::database::{Database, StateError};
 use crate::state::directories;
@@ -177,12 +177,16 @@ pub struct RestoreOptions {
 }
 
 /// Creates the data directory of one member of a new cluster from a snapshot.
-pub fn restore(file: &Path, how: RestoreOptions, options: &Options) -> Result<Begin, BackupError> {
+pub fn restore(
+    file: &Path,
+    how: RestoreOptions,
+    options: &Options,
+) -> Result<Identity, BackupError> {
     let target = &options.data_dir;
     if target.exists() && std::fs::read_dir(target)?.next().is_some() {
         return Err(BackupError::NotEmpty(target.clone()));
     }
-    let begin = identity::of_new(options)?;
+    let begin = identity::for_new_cluster(options)?;
     fill(open(file, how.skip_hash_check)?, target, how.bump_revision.map(i64::from), |_| {
         Ok((begin, vec![]))
     })
@@ -194,12 +198,12 @@ fn fill(
     file: File,
     target: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
-) -> Result<Begin, BackupError> {
+    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
+) -> Result<Identity, BackupError> {
     let state = target.join("state");
     // An earlier attempt may have been interrupted.
     remove(&state)?;
-    crate::directory::make(&state)?;
+    crate::directory::create_durably(&state)?;
     let filled = fill_state(file, &state, bump, begin);
     if filled.is_err() {
         remove(&state)?;
@@ -220,8 +224,8 @@ fn fill_state(
     file: File,
     state: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Begin, Vec<Entry>), BackupError>,
-) -> Result<Begin, BackupError> {
+    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
+) -> Result<Identity, BackupError> {
     let database =
         Database::open(&state.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
     let (begin, missing) = begin(&read(file, &database)?)?;

@@ -31,7 +31,7 @@ impl Change {
     /// record and `known` is the payload.
     pub fn write(key: &[u8], stored: &[u8], known: &[u8], record: &mut Vec<u8>) {
         record.clear();
-        record.push(keys::place(stored));
+        record.push(keys::sub_revision(stored));
         record.extend_from_slice(&(key.len() as u64).to_le_bytes());
         record.extend_from_slice(key);
         record.extend_from_slice(known);

@@ -40,7 +40,7 @@ pub fn read(file: File, database: &Database) -> Result<SnapshotMetadata, BackupE
     write_described(database, &described, last)?;
     attach(database, &described.leases)?;
     // Finish a compaction that etcd had scheduled but not completed.
-    compact::clean(database, described.compacted, compact::STEP, |_| true)?;
+    compact::delete_obsolete(database, described.compacted, compact::BATCH_SIZE, |_| true)?;
     database.flush()?;
     Ok(described)
 }
@@ -69,7 +69,7 @@ fn versions(
         let place = u32::try_from(place)
             .map_err(|_| BackupError::Foreign("a revision has too many changes"))?;
         keys::write_record(&kv, place, &mut record);
-        growth.bytes += keys::weight(&kv.key, &record);
+        growth.bytes += keys::stored_bytes(&kv.key, &record);
         batch.put_cf(&stored, keys::version(&kv.key, kv.mod_revision), &record);
         // Watches cannot start in compacted history, so it needs no revision index.
         if kv.mod_revision >= cleaned {

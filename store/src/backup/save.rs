@@ -96,7 +96,7 @@ impl Client {
 fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
-    let Some(dir) = crate::directory::above(file) else { return Ok(()) };
+    let Some(dir) = crate::directory::parent(file) else { return Ok(()) };
     // Tolerate write-only directories and file systems that cannot sync directories.
     let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
     match File::open(dir).and_then(|dir| dir.sync_all()) {

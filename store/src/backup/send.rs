@@ -13,7 +13,7 @@ use tonic::Status;
 
 use super::{BackupError, schema, write};
 use crate::error::Error;
-use crate::limits::SNAPSHOT_PART_BYTES;
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::metrics::requests::Counted;
 use crate::state::store::State;
 
@@ -66,7 +66,7 @@ fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
     let mut left = bytes;
     while left > 0 {
         let mut blob =
-            vec![0; SNAPSHOT_PART_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
+            vec![0; SNAPSHOT_CHUNK_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
         file.read_exact(&mut blob)?;
         hasher.update(&blob);
         left -= blob.len() as u64;

@@ -128,7 +128,7 @@ impl WalMirror {
             return Ok(None);
         }
         let dir = member.join("wal");
-        crate::directory::make(&dir)?;
+        crate::directory::create_durably(&dir)?;
         if is_new {
             // Remove segments left over from an earlier member whose data was deleted.
             for (_, name) in wal::segments(&dir)? {

@@ -25,7 +25,7 @@ use crate::state::store::State;
 /// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls
 /// `is_wanted` for cancellation. Blocks.
 pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
-    let directory = state.outgoing();
+    let directory = state.outgoing_directory();
     std::fs::create_dir(directory.path())?;
     let checkpoint = directory.path().join("state");
     state.database().checkpoint(&checkpoint)?;
@@ -44,7 +44,7 @@ pub fn write_database(
 ) -> Result<(File, u64), BackupError> {
     let memory = database.load()?;
     // Compacted history must not be exported, and a member removes it only gradually.
-    compact::clean(database, memory.compacted, compact::STEP, |_| is_wanted())?;
+    compact::delete_obsolete(database, memory.compacted, compact::BATCH_SIZE, |_| is_wanted())?;
     let mut writer = bolt::Writer::new(BufWriter::new(create(&folder.join("db"))?))?;
     for (name, pairs) in schema::buckets(&memory).map_err(io::Error::from)? {
         writer.bucket(name.as_bytes(), |put| match name {

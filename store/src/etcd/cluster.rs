@@ -22,7 +22,7 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.of(&request).await?.is_known()?;
+        self.of(&request).await?.check_authenticated()?;
         if request.into_inner().linearizable {
             self.handle.read_index().await?;
         }

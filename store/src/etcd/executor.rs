@@ -132,7 +132,7 @@ impl<C: Future> ConnectionTask<C> {
     /// Writes the coalesced data. An error means that the client has disconnected.
     fn send(&self) -> Result<(), IoError> {
         let waker = Waker::from(self.of_connection.clone());
-        self.gathering.end_turn(&mut Context::from_waker(&waker))
+        self.gathering.uncork(&mut Context::from_waker(&waker))
     }
 
     fn has_something_to_do(&self) -> bool {
@@ -147,7 +147,7 @@ impl<C: Future> Future for ConnectionTask<C> {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         self.task.waker.register(context.waker());
         self.task.is_at_work.store(true, Ordering::SeqCst);
-        self.gathering.begin_turn();
+        self.gathering.cork();
         let mut rounds = 0;
         while self.has_something_to_do() && rounds < ROUNDS_MAX && has_budget_remaining() {
             rounds += 1;

@@ -48,7 +48,7 @@ impl Check {
 
     pub(super) async fn run(self, handle: &Handle) -> Result<(), String> {
         match self {
-            Self::DataCorruption if handle.core.state.alarmed(pb::AlarmType::Corrupt) => {
+            Self::DataCorruption if handle.core.state.has_alarm(pb::AlarmType::Corrupt) => {
                 Err("alarm activated: CORRUPT".to_owned())
             }
             Self::SerializableRead => read(handle, true).await.map_err(|error| error.to_string()),
@@ -66,7 +66,7 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
         handle.read_index().await?;
     }
     // Corruption does not fail the read check; the alarm is reported separately.
-    if handle.core.state.alarmed(pb::AlarmType::Corrupt) {
+    if handle.core.state.has_alarm(pb::AlarmType::Corrupt) {
         return Ok(());
     }
     let request = pb::RangeRequest {

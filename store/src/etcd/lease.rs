@@ -55,7 +55,7 @@ impl pb::lease_server::Lease for Services {
                 let request = match request {
                     Ok(Some(request)) => request,
                     Err(error) if error.code() != Code::Cancelled => {
-                        return services.handle.served().failed("lease-keepalive");
+                        return services.handle.request_metrics().failed("lease-keepalive");
                     }
                     _ => return,
                 };

@@ -33,7 +33,7 @@ impl pb::maintenance_server::Maintenance for Services {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         let handle = self.of(&request).await?;
-        handle.is_known()?;
+        handle.check_authenticated()?;
         Ok(Response::new(handle.status().await?))
     }
 
@@ -43,7 +43,7 @@ impl pb::maintenance_server::Maintenance for Services {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         let handle = self.of(&request).await?;
         let health = self.health.clone();
-        handle.admin()?;
+        handle.check_admin()?;
         let defragment = async move {
             if handle.core.options.leaves_to_defragment {
                 tracing::warn!(
@@ -85,7 +85,7 @@ impl pb::maintenance_server::Maintenance for Services {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let handle = self.of(&request).await?;
-        handle.admin()?;
+        handle.check_admin()?;
         let metrics = &handle.core.metrics;
         let parts = crate::backup::send(
             handle.core.state.clone(),
@@ -108,7 +108,7 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.of(&request).await?.admin()?;
+        self.of(&request).await?.check_admin()?;
         let request = request.into_inner();
         let refused = match request.action() {
             DowngradeAction::Cancel => Error::NoInflightDowngrade,

@@ -13,7 +13,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use crate::buffer_pool;
-use crate::state::shared::{Encoded, Shared};
+use crate::state::shared::{Encoded, SharedResponse};
 
 /// Size of the gRPC frame header: a compression flag and the message length.
 pub(super) const HEAD_BYTES: usize = 5;
@@ -33,7 +33,7 @@ pub(super) struct Left {
     /// Chunks that belong only to this response, in reverse order.
     own: Vec<Bytes>,
     /// Chunks shared with other responses, and the number already sent.
-    shared: Option<(Arc<Shared>, usize)>,
+    shared: Option<(Arc<SharedResponse>, usize)>,
     /// Whether the trailers have been sent.
     ended: bool,
 }
@@ -43,7 +43,7 @@ impl Left {
         self.own.pop().or_else(|| {
             let (shared, sent) = self.shared.as_mut()?;
             *sent += 1;
-            shared.pieces().get(*sent - 1).cloned()
+            shared.chunks().get(*sent - 1).cloned()
         })
     }
 }
@@ -57,7 +57,7 @@ impl Reply {
             first[1..HEAD_BYTES]
                 .copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
         }
-        let own = own.into_iter().rev().map(buffer_pool::written).collect();
+        let own = own.into_iter().rev().map(buffer_pool::into_bytes).collect();
         let mut response = Response::new(Self::Message(Left {
             own,
             shared: shared.map(|shared| (shared, 0)),

@@ -30,7 +30,7 @@ use super::watch::WatchServer;
 use super::{CommonName, Services};
 use crate::coalescing::CoalescingIo;
 use crate::error::Error;
-use crate::limits::{CLIENT_ANSWER_BYTES_MAX, CLIENT_HEADERS_TIMEOUT};
+use crate::limits::{CLIENT_HEADERS_TIMEOUT, CLIENT_RESPONSE_BYTES_MAX};
 use crate::service::{Handle, Options};
 use crate::tls::{self, Connection};
 
@@ -109,7 +109,7 @@ type Keys = KvServer<Services>;
 fn keys(services: &Services) -> Keys {
     KvServer::new(services.clone())
         .max_decoding_message_size(largest_request(services))
-        .max_encoding_message_size(CLIENT_ANSWER_BYTES_MAX)
+        .max_encoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
 /// Maximum gRPC message size: the request limit plus an allowance for overhead.
@@ -173,7 +173,7 @@ async fn accept(
             "serving client traffic insecurely; this is strongly discouraged!",
         );
     }
-    if !address.is_callable() {
+    if !address.is_valid_authority() {
         tracing::warn!(
             %address,
             "etcd clients cannot dial this socket name; use letters, digits, dots and at most one \

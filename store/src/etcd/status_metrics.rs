@@ -162,7 +162,7 @@ impl StatusMetrics {
             "Current (1) and removed (0) members",
             known.into_iter().map(peer),
         )?;
-        let there = membership::there(core).into_iter().map(peer);
+        let there = membership::peer_reachability(core).into_iter().map(peer);
         family(
             encoder,
             "etcd_network_active_peers",

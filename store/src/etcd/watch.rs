@@ -93,8 +93,8 @@ impl WatchServer {
         let shown = Credentials::of(&request);
         let handle = services.handle.clone();
         let (chunks, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
-        let outgoing = Outgoing::new(chunks, self.bytes_max, handle.served().clone());
-        let counted = Counted::new(&handle.served().watch_streams);
+        let outgoing = Outgoing::new(chunks, self.bytes_max, handle.request_metrics().clone());
+        let counted = Counted::new(&handle.request_metrics().watch_streams);
         let session = Session {
             services,
             shown,
@@ -206,14 +206,14 @@ impl Session {
                     }
                     Err(error) => {
                         if error.code() != Code::Cancelled {
-                            self.handle.served().failed("watch");
+                            self.handle.request_metrics().failed("watch");
                         }
                         return self.outgoing.fail(error).await;
                     }
                 },
                 () = self.outgoing.closed() => return,
                 error = &mut lost => return self.outgoing.fail(error.into()).await,
-                () = self.parked.stirred() => {
+                () = self.parked.wait_for_wakeup() => {
                     let current = self.unpark();
                     self.feed(current).await
                 }
@@ -273,11 +273,11 @@ impl Session {
         self.progress.begin(id, position.next - 1);
         let notify = create.progress_notify;
         let fragment = create.fragment;
-        let counted = Counted::new(&self.handle.served().watches);
-        let pace = if position.follows() {
+        let counted = Counted::new(&self.handle.request_metrics().watches);
+        let pace = if position.is_live() {
             &self.outgoing.following
         } else {
-            &self.handle.served().slow_watches
+            &self.handle.request_metrics().slow_watches
         };
         let pace = Counted::new(pace);
         let last_sent_at = Instant::now();
@@ -302,7 +302,7 @@ impl Session {
 
     /// The reason to reject a create request, if any.
     async fn refusal(&self, create: &pb::WatchCreateRequest) -> Option<String> {
-        let (key, range_end) = crate::watch::watched(create);
+        let (key, range_end) = crate::watch::watched_range(create);
         if create.start_revision < 0 {
             return Some(Error::Compacted.to_string());
         }
@@ -390,7 +390,7 @@ impl Session {
                         Ok(read) => &mut cached.insert((before, read)).1,
                         Err(lost) => {
                             self.outgoing
-                                .push_response(&crate::watch::end(
+                                .push_response(&crate::watch::cancel_response(
                                     state.as_ref(),
                                     *id,
                                     lost,
@@ -403,7 +403,7 @@ impl Session {
                     }
                 }
             };
-            if cached.position.follows() && !watch.position.follows() {
+            if cached.position.is_live() && !watch.position.is_live() {
                 watch._pace = Counted::new(&self.outgoing.following);
             }
             watch.position.clone_from(&cached.position);
@@ -416,9 +416,9 @@ impl Session {
                     watch_id: *id,
                     ..Default::default()
                 };
-                fail_points::pass(FailPoint::BeforeWatchResponse).await;
+                fail_points::evaluate_async(FailPoint::BeforeWatchResponse).await;
                 self.outgoing.push_events(head, cached, watch.fragment).await?;
-                self.handle.served().events.inc_by(cached.count() as u64);
+                self.handle.request_metrics().events.inc_by(cached.count() as u64);
                 self.progress.tell(*id, revision);
                 watch.last_sent = Instant::now();
             }

@@ -12,9 +12,9 @@ use tonic::Status;
 
 use super::reply::put_message;
 use crate::buffer_pool;
-use crate::limits::WATCH_PIECE_BYTES;
+use crate::limits::WATCH_CHUNK_BYTES;
 use crate::metrics::requests::{Counted, Served};
-use crate::watch::{History, Lost, Position};
+use crate::watch::{History, Position, WatchError};
 
 /// Field number of `WatchResponse.events`, the message's last field.
 const EVENTS: u32 = 11;
@@ -37,7 +37,7 @@ impl EncodedEvents {
         mut position: Position,
         history: &dyn History,
         current: i64,
-    ) -> Result<Self, Lost> {
+    ) -> Result<Self, WatchError> {
         let events = position.read(history, current).await?;
         let mut bytes = BytesMut::new();
         let mut ends = Vec::with_capacity(events.len());
@@ -139,7 +139,7 @@ impl Outgoing {
 
     async fn put(&mut self, response: &pb::WatchResponse, events: &[u8]) -> Result<(), Gone> {
         put_message(response, events, &mut self.gathered);
-        if self.gathered.len() >= WATCH_PIECE_BYTES { self.send().await } else { Ok(()) }
+        if self.gathered.len() >= WATCH_CHUNK_BYTES { self.send().await } else { Ok(()) }
     }
 
     /// Sends the buffered messages, waiting for channel capacity if necessary.
@@ -147,7 +147,7 @@ impl Outgoing {
         if self.gathered.is_empty() {
             return Ok(());
         }
-        let chunk = buffer_pool::written(std::mem::take(&mut self.gathered));
+        let chunk = buffer_pool::into_bytes(std::mem::take(&mut self.gathered));
         let events = std::mem::take(&mut self.events);
         match self.chunks.try_send(Ok(chunk)) {
             Ok(()) => Ok(()),

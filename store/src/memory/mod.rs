@@ -22,7 +22,7 @@ use crate::kv::{Kv, Leadership};
 use crate::mvcc::check;
 use crate::mvcc::range::KeyRange;
 use crate::watch::resume::ResumeMode;
-use crate::watch::{Batch, History, Lost, Watch, start};
+use crate::watch::{Batch, History, Watch, WatchError, start};
 
 /// The ID of the only member.
 const MEMBER_ID: u64 = 1;
@@ -126,12 +126,12 @@ impl History for Shared {
         range: &KeyRange,
         from: i64,
         to: i64,
-        follows: bool,
-    ) -> Result<Batch, Lost> {
+        is_live: bool,
+    ) -> Result<Batch, WatchError> {
         let state = self.state.lock();
-        let way = ResumeMode::of(from, follows, || state.model.compacted())?;
+        let way = ResumeMode::new(from, is_live, || state.model.compacted())?;
         let batch = Batch { events: state.model.events(range, from, to), next: to + 1 };
-        Ok(way.through_memory(batch, || state.model.compacted()))
+        Ok(way.filter_cached(batch, || state.model.compacted()))
     }
 
     fn header(&self, revision: i64) -> pb::ResponseHeader {

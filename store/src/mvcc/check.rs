@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kontiki_proto::etcdserverpb::{self as pb, range_request, request_op};
 
+use super::deleted_ranges::DeletedRanges;
 use super::range::{KeyRange, RangeEnd};
-use super::removed::Removed;
 use crate::error::Error;
 use crate::limits::TXN_DEPTH_MAX;
 
@@ -47,7 +47,7 @@ pub fn delete_range(request: &pb::DeleteRangeRequest) -> Result<(), Error> {
 
 /// Validates a transaction, including nested ones.
 pub fn txn(request: &pb::TxnRequest, operations_max: usize) -> Result<(), Error> {
-    operations(request, operations_max, 1)?;
+    check_limits(request, operations_max, 1)?;
     for branch in [&request.success, &request.failure] {
         // Fast path: a single operation cannot write a key twice, and nearly all API server
         // transactions have just one.
@@ -57,15 +57,15 @@ pub fn txn(request: &pb::TxnRequest, operations_max: usize) -> Result<(), Error>
                 Some(Some(request_op::Request::RequestTxn(_)))
             )
         {
-            disjoint(branch)?;
+            check_disjoint(branch)?;
         }
     }
     Ok(())
 }
 
-fn operations(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), Error> {
-    let most = request.compare.len().max(request.success.len()).max(request.failure.len());
-    if most > max || depth > TXN_DEPTH_MAX {
+fn check_limits(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), Error> {
+    let largest_count = request.compare.len().max(request.success.len()).max(request.failure.len());
+    if largest_count > max || depth > TXN_DEPTH_MAX {
         return Err(Error::TooManyOps);
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -77,7 +77,7 @@ fn operations(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), 
             Some(request_op::Request::RequestPut(nested)) => put(nested)?,
             Some(request_op::Request::RequestDeleteRange(nested)) => delete_range(nested)?,
             Some(request_op::Request::RequestTxn(nested)) => {
-                operations(nested, max - most, depth + 1)?
+                check_limits(nested, max - largest_count, depth + 1)?
             }
             None => return Err(Error::KeyNotFound),
         }
@@ -89,7 +89,7 @@ fn operations(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<(), 
 #[derive(Default)]
 struct Writes {
     puts: BTreeSet<Bytes>,
-    deletes: Removed,
+    deletes: DeletedRanges,
 }
 
 /// Rejects operations that write a key twice in one revision. The two branches of a transaction
@@ -98,7 +98,7 @@ struct Writes {
 /// For compatibility with etcd and its clients, two overlaps are allowed: an unbounded delete with
 /// puts in its range, and a put in one nested transaction with a delete in a later sibling
 /// transaction, because that branch may not run.
-fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
+fn check_disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
     let mut writes = Writes::default();
     for operation in operations {
         if let Some(request_op::Request::RequestDeleteRange(nested)) = &operation.request {
@@ -112,10 +112,10 @@ fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
         let Some(request_op::Request::RequestTxn(nested)) = &operation.request else {
             continue;
         };
-        let success = disjoint(&nested.success)?;
-        let failure = disjoint(&nested.failure)?;
-        conflict(&writes, &success)?;
-        conflict(&writes, &failure)?;
+        let success = check_disjoint(&nested.success)?;
+        let failure = check_disjoint(&nested.failure)?;
+        check_conflict(&writes, &success)?;
+        check_conflict(&writes, &failure)?;
         for branch in [success, failure] {
             writes.puts.extend(branch.puts);
             writes.deletes.add_all(branch.deletes);
@@ -132,10 +132,10 @@ fn disjoint(operations: &[pb::RequestOp]) -> Result<Writes, Error> {
     Ok(writes)
 }
 
-fn conflict(outer: &Writes, inner: &Writes) -> Result<(), Error> {
-    let twice =
+fn check_conflict(outer: &Writes, inner: &Writes) -> Result<(), Error> {
+    let has_duplicate =
         inner.puts.iter().any(|key| outer.puts.contains(key) || outer.deletes.contains(key));
-    if twice { Err(Error::DuplicateKey) } else { Ok(()) }
+    if has_duplicate { Err(Error::DuplicateKey) } else { Ok(()) }
 }
 
 /// Whether a transaction writes nothing on either branch, so that it need not go through the log.

@@ -6,13 +6,13 @@ use kontiki_proto::etcdserverpb::Compare;
 use kontiki_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use kontiki_proto::mvccpb::KeyValue;
 
-/// Whether a comparison holds for all keys in `found`. If `found` is empty, the comparison is
+/// Whether a comparison holds for all keys in `kvs`. If `kvs` is empty, the comparison is
 /// evaluated against zero values, except that a value comparison always fails, even against the
 /// empty value.
 #[must_use]
-pub fn holds(compare: &Compare, found: &[KeyValue]) -> bool {
-    if !found.is_empty() {
-        return found.iter().all(|kv| holds_for(compare, kv));
+pub fn holds(compare: &Compare, kvs: &[KeyValue]) -> bool {
+    if !kvs.is_empty() {
+        return kvs.iter().all(|kv| holds_for(compare, kv));
     }
     compare.target != CompareTarget::Value as i32 && holds_for(compare, &KeyValue::default())
 }
@@ -55,7 +55,7 @@ mod tests {
         result: CompareResult,
         union: TargetUnion,
         target: CompareTarget,
-        found: &[KeyValue],
+        kvs: &[KeyValue],
         expected: bool,
     ) {
         let compare = Compare {
@@ -65,7 +65,7 @@ mod tests {
             target_union: Some(union),
             range_end: Default::default(),
         };
-        assert_eq!(holds(&compare, found), expected, "{compare:?} on {found:?}");
+        assert_eq!(holds(&compare, kvs), expected, "{compare:?} on {kvs:?}");
     }
 
     #[test]

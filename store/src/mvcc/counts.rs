@@ -13,7 +13,11 @@ use std::ops::Bound;
 use bytes::Bytes;
 
 use super::range::{KeyRange, RangeEnd};
-use crate::limits::{KEYS_FOR_A_SPAN, SPAN_BOUND_BYTES_MAX, SPAN_STEPS_MAX, SPANS_ALWAYS};
+use crate::limits::{KEYS_PER_SPAN, SPAN_BOUND_BYTES_MAX, SPAN_DELTAS_MAX, SPANS_BASELINE};
+
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{CachedCount as Tally, CountingScan as Walk};
 
 /// The spans, indexed by start key. Each span ends where the next span starts, and the first span
 /// starts at the empty key.
@@ -24,7 +28,7 @@ pub struct Counts {
 
 /// The cached count of a key range, and the subranges that have no cached count.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct CachedCount {
     /// Number of keys outside `unknown`.
     pub known: usize,
     /// The subranges that must be scanned.
@@ -33,12 +37,12 @@ pub struct Tally {
 
 #[derive(Debug, Default)]
 struct Span {
-    /// `steps` covers every creation and deletion after this revision.
+    /// `deltas` covers every creation and deletion after this revision.
     since: i64,
     /// The net change in key count per revision, oldest first.
-    steps: VecDeque<(i64, isize)>,
-    /// The key count after the last step, if known.
-    now: Option<usize>,
+    deltas: VecDeque<(i64, isize)>,
+    /// The key count after the last delta, if known.
+    latest_count: Option<usize>,
     /// A revision older than `since`, and the key count at that revision. Kept because a paginated
     /// list reads every page at the revision of its first page, however old that revision becomes.
     earlier: Option<(i64, usize)>,
@@ -50,43 +54,44 @@ impl Span {
     }
 
     /// A revision after which no key was created or deleted.
-    fn changed(&self) -> i64 {
-        self.steps.back().map_or(self.since, |(revision, _)| *revision)
+    fn last_change(&self) -> i64 {
+        self.deltas.back().map_or(self.since, |(revision, _)| *revision)
     }
 
-    fn growth_after(&self, revision: i64) -> Option<isize> {
-        let later = self.steps.iter().rev().take_while(|(step, _)| *step > revision);
-        (revision >= self.since).then(|| later.map(|(_, growth)| growth).sum())
+    fn delta_after(&self, revision: i64) -> Option<isize> {
+        let later = self.deltas.iter().rev().take_while(|(changed_at, _)| *changed_at > revision);
+        (revision >= self.since).then(|| later.map(|(_, delta)| delta).sum())
     }
 
-    fn at(&self, revision: i64) -> Option<usize> {
-        match self.growth_after(revision) {
-            Some(growth) => self.now?.checked_add_signed(-growth),
+    fn count_at(&self, revision: i64) -> Option<usize> {
+        match self.delta_after(revision) {
+            Some(delta) => self.latest_count?.checked_add_signed(-delta),
             None => {
                 self.earlier.filter(|(earlier, _)| *earlier == revision).map(|(_, count)| count)
             }
         }
     }
 
-    fn learn(&mut self, revision: i64, count: usize) {
-        match self.growth_after(revision) {
-            Some(growth) => self.now = count.checked_add_signed(growth),
+    fn store_count(&mut self, revision: i64, count: usize) {
+        match self.delta_after(revision) {
+            Some(delta) => self.latest_count = count.checked_add_signed(delta),
             None => self.earlier = Some((revision, count)),
         }
     }
 
-    fn note(&mut self, revision: i64, growth: isize) {
-        self.now = self.now.and_then(|now| now.checked_add_signed(growth));
-        if let Some((_, sum)) = self.steps.back_mut().filter(|(last, _)| *last == revision) {
-            *sum += growth;
+    fn record_delta(&mut self, revision: i64, delta: isize) {
+        self.latest_count =
+            self.latest_count.and_then(|latest_count| latest_count.checked_add_signed(delta));
+        if let Some((_, sum)) = self.deltas.back_mut().filter(|(last, _)| *last == revision) {
+            *sum += delta;
             return;
         }
-        if self.steps.len() == SPAN_STEPS_MAX
-            && let Some((forgotten, _)) = self.steps.pop_front()
+        if self.deltas.len() == SPAN_DELTAS_MAX
+            && let Some((evicted, _)) = self.deltas.pop_front()
         {
-            self.since = forgotten;
+            self.since = evicted;
         }
-        self.steps.push_back((revision, growth));
+        self.deltas.push_back((revision, delta));
     }
 }
 
@@ -100,100 +105,102 @@ impl Counts {
     /// Records that a key was created (1) or deleted (-1). Revisions must be recorded in order,
     /// each in full and after it is stored. Until then, counts and scans at a new revision reflect
     /// the previous revision.
-    pub fn note(&mut self, revision: i64, key: &[u8], growth: isize) {
-        if let Some(span) = self.holding(key) {
-            span.note(revision, growth);
+    pub fn record_delta(&mut self, revision: i64, key: &[u8], delta: isize) {
+        if let Some(span) = self.span_containing(key) {
+            span.record_delta(revision, delta);
         }
     }
 
     /// Resets the cache if it has too many spans for `keys` keys, which happens after most keys
     /// have been deleted.
-    pub fn bound(&mut self, keys: usize) {
-        if self.spans.len() > SPANS_ALWAYS + keys / KEYS_FOR_A_SPAN {
-            *self = Self::new(self.spans.values().map(Span::changed).max().unwrap_or(0));
+    pub fn reset_if_oversized(&mut self, keys: usize) {
+        if self.spans.len() > SPANS_BASELINE + keys / KEYS_PER_SPAN {
+            *self = Self::new(self.spans.values().map(Span::last_change).max().unwrap_or(0));
         }
     }
 
     /// Looks up the cached counts for a multi-key range at a revision.
     #[must_use]
-    pub fn tally(&self, range: &KeyRange, revision: i64) -> Tally {
-        let mut tally = Tally::default();
+    pub fn lookup(&self, range: &KeyRange, revision: i64) -> CachedCount {
+        let mut cached = CachedCount::default();
         if range.is_before(&range.start) {
-            return tally;
+            return cached;
         }
-        let mut part = (&range.start, self.spans.get(&range.start));
+        let mut subrange = (&range.start, self.spans.get(&range.start));
         let mut add =
             |(start, span): (&Bytes, Option<&Span>), end: &dyn Fn() -> RangeEnd| match span
-                .and_then(|span| span.at(revision))
+                .and_then(|span| span.count_at(revision))
             {
-                Some(count) => tally.known += count,
-                None => tally.unknown.push(KeyRange { start: start.clone(), end: end() }),
+                Some(count) => cached.known += count,
+                None => cached.unknown.push(KeyRange { start: start.clone(), end: end() }),
             };
         for (bound, span) in
-            self.behind(&range.start).take_while(|(bound, _)| range.contains(bound))
+            self.spans_after(&range.start).take_while(|(bound, _)| range.contains(bound))
         {
-            add(std::mem::replace(&mut part, (bound, Some(span))), &|| {
+            add(std::mem::replace(&mut subrange, (bound, Some(span))), &|| {
                 RangeEnd::Before(bound.clone())
             });
         }
-        add((part.0, part.1.filter(|_| self.end(part.0) == range.end)), &|| range.end.clone());
-        tally
+        add((subrange.0, subrange.1.filter(|_| self.span_end(subrange.0) == range.end)), &|| {
+            range.end.clone()
+        });
+        cached
     }
 
     /// Caches the counts from a scan at `revision`, which must not have been compacted.
-    pub fn learn(&mut self, walk: &Walk, revision: i64) {
+    pub fn record_scan(&mut self, scan: &CountingScan, revision: i64) {
         // A concurrent scan has already split this range, possibly at other keys.
         if self
-            .behind(&walk.range.start)
+            .spans_after(&scan.range.start)
             .next()
-            .is_some_and(|(bound, _)| walk.range.contains(bound))
+            .is_some_and(|(bound, _)| scan.range.contains(bound))
         {
             return;
         }
-        let parts = walk.parts();
-        if parts.len() > 1 {
-            for (part, _) in &parts {
-                self.divide(&part.start);
+        let subranges = scan.subranges();
+        if subranges.len() > 1 {
+            for (subrange, _) in &subranges {
+                self.split_at(&subrange.start);
             }
-            if let RangeEnd::Before(end) = &walk.range.end {
-                self.divide(end);
+            if let RangeEnd::Before(end) = &scan.range.end {
+                self.split_at(end);
             }
         }
-        for (part, count) in parts {
-            if self.end(&part.start) == part.end
-                && let Some(span) = self.spans.get_mut(&part.start)
+        for (subrange, count) in subranges {
+            if self.span_end(&subrange.start) == subrange.end
+                && let Some(span) = self.spans.get_mut(&subrange.start)
             {
-                span.learn(revision, count);
+                span.store_count(revision, count);
             }
         }
     }
 
-    fn divide(&mut self, at: &[u8]) {
-        if at.len() > SPAN_BOUND_BYTES_MAX || self.spans.contains_key(at) {
+    fn split_at(&mut self, key: &[u8]) {
+        if key.len() > SPAN_BOUND_BYTES_MAX || self.spans.contains_key(key) {
             return;
         }
-        let Some(whole) = self.holding(at) else { return };
-        // Steps do not record their keys, so they cannot be split between the halves.
-        let since = whole.changed();
-        *whole = Span::unknown(since);
+        let Some(span) = self.span_containing(key) else { return };
+        // Deltas do not record their keys, so they cannot be split between the halves.
+        let since = span.last_change();
+        *span = Span::unknown(since);
         // Copy the key: a slice of a request would keep the whole request buffer alive.
-        self.spans.insert(Bytes::copy_from_slice(at), Span::unknown(since));
+        self.spans.insert(Bytes::copy_from_slice(key), Span::unknown(since));
     }
 
-    fn holding(&mut self, key: &[u8]) -> Option<&mut Span> {
+    fn span_containing(&mut self, key: &[u8]) -> Option<&mut Span> {
         self.spans
             .range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key)))
             .next_back()
             .map(|(_, span)| span)
     }
 
-    fn behind(&self, key: &[u8]) -> std::collections::btree_map::Range<'_, Bytes, Span> {
+    fn spans_after(&self, key: &[u8]) -> std::collections::btree_map::Range<'_, Bytes, Span> {
         self.spans.range::<[u8], _>((Bound::Excluded(key), Bound::Unbounded))
     }
 
     /// The end of the span that contains `key`.
-    fn end(&self, key: &[u8]) -> RangeEnd {
-        self.behind(key)
+    fn span_end(&self, key: &[u8]) -> RangeEnd {
+        self.spans_after(key)
             .next()
             .map_or(RangeEnd::Unbounded, |(bound, _)| RangeEnd::Before(bound.clone()))
     }
@@ -201,7 +208,7 @@ impl Counts {
 
 /// Counts the keys of a range during a scan and records possible split points.
 #[derive(Debug)]
-pub struct Walk {
+pub struct CountingScan {
     range: KeyRange,
     span_keys: usize,
     count: usize,
@@ -209,7 +216,7 @@ pub struct Walk {
     bounds: Vec<Bytes>,
 }
 
-impl Walk {
+impl CountingScan {
     /// Starts a scan. Resulting spans have at least `span_keys` keys and fewer than twice as many.
     /// `span_keys` must be positive.
     #[must_use]
@@ -218,7 +225,7 @@ impl Walk {
     }
 
     /// Counts the next key.
-    pub fn pass(&mut self, key: &[u8]) {
+    pub fn add_key(&mut self, key: &[u8]) {
         if self.count == (self.bounds.len() + 1) * self.span_keys {
             self.bounds.push(Bytes::copy_from_slice(key));
         }
@@ -232,7 +239,7 @@ impl Walk {
     }
 
     /// The subranges and their key counts. The last subrange includes the remaining keys.
-    fn parts(&self) -> Vec<(KeyRange, usize)> {
+    fn subranges(&self) -> Vec<(KeyRange, usize)> {
         let bounds = &self.bounds[..(self.count / self.span_keys).saturating_sub(1)];
         let starts = std::iter::once(&self.range.start).chain(bounds).cloned();
         let last = (self.range.end.clone(), self.count - bounds.len() * self.span_keys);

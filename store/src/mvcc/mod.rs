@@ -7,6 +7,6 @@
 pub mod check;
 pub mod compare;
 pub mod counts;
+mod deleted_ranges;
 pub mod range;
-mod removed;
 pub mod select;

@@ -4,6 +4,10 @@ use kontiki_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kontiki_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use kontiki_proto::mvccpb::KeyValue;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{passes_filters as admits, prune as thin};
+
 /// Whether a request reads in ascending key order without revision filters.
 #[must_use]
 pub fn is_plain(request: &RangeRequest) -> bool {
@@ -39,7 +43,7 @@ pub fn scan_limit(request: &RangeRequest) -> Option<usize> {
 
 /// Whether a key with these create and mod revisions passes the request's filters.
 #[must_use]
-pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
+pub fn passes_filters(request: &RangeRequest, create_revision: i64, mod_revision: i64) -> bool {
     let outside = |revision: i64, min: i64, max: i64| {
         (min != 0 && revision < min) || (max != 0 && revision > max)
     };
@@ -47,41 +51,41 @@ pub fn admits(request: &RangeRequest, create_revision: i64, mod_revision: i64) -
         && !outside(create_revision, request.min_create_revision, request.max_create_revision)
 }
 
-/// Once `admitted` exceeds twice the limit, drops the keys that cannot be in the response. Keeps
+/// Once `matching` exceeds twice the limit, drops the keys that cannot be in the response. Keeps
 /// one key beyond the limit, so that [`finish`] can set `more`.
-pub fn thin(request: &RangeRequest, admitted: &mut Vec<KeyValue>) {
+pub fn prune(request: &RangeRequest, matching: &mut Vec<KeyValue>) {
     if let Ok(limit @ 1..) = usize::try_from(request.limit)
-        && admitted.len() / 2 > limit
+        && matching.len() / 2 > limit
     {
-        sort(request, admitted);
-        admitted.truncate(limit + 1);
+        sort(request, matching);
+        matching.truncate(limit + 1);
     }
 }
 
-/// Builds the response. `found` holds the keys in key order, or as reduced by [`thin`]; `count` is
+/// Builds the response. `kvs` holds the keys in key order, or as reduced by [`prune`]; `count` is
 /// their number before filtering.
 #[must_use]
-pub fn finish(request: &RangeRequest, mut found: Vec<KeyValue>, count: i64) -> RangeResponse {
-    found.retain(|kv| admits(request, kv.create_revision, kv.mod_revision));
-    sort(request, &mut found);
+pub fn finish(request: &RangeRequest, mut kvs: Vec<KeyValue>, count: i64) -> RangeResponse {
+    kvs.retain(|kv| passes_filters(request, kv.create_revision, kv.mod_revision));
+    sort(request, &mut kvs);
     let mut more = false;
     if let Ok(limit) = usize::try_from(request.limit)
         && limit > 0
-        && found.len() > limit
+        && kvs.len() > limit
     {
-        found.truncate(limit);
+        kvs.truncate(limit);
         more = true;
     }
     if request.keys_only {
-        for kv in &mut found {
+        for kv in &mut kvs {
             kv.value.clear();
         }
     }
-    RangeResponse { header: None, kvs: found, more, count }
+    RangeResponse { header: None, kvs, more, count }
 }
 
 /// Ties stay in key order, for both sort directions.
-fn sort(request: &RangeRequest, found: &mut [KeyValue]) {
+fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     let descending = request.sort_order == SortOrder::Descend as i32;
     if !descending && request.sort_target == SortTarget::Key as i32 {
         // Already in this order.
@@ -95,7 +99,7 @@ fn sort(request: &RangeRequest, found: &mut [KeyValue]) {
         Ok(SortTarget::Value) => left.value.cmp(&right.value),
         Ok(SortTarget::Key) | Err(_) => left.key.cmp(&right.key),
     };
-    found.sort_by(
+    kvs.sort_by(
         |left, right| if descending { order(left, right).reverse() } else { order(left, right) },
     );
 }
@@ -105,15 +109,15 @@ mod tests {
     use super::*;
 
     fn keys(request: &RangeRequest) -> (String, bool) {
-        let found = [("a", 3, 9), ("b", 2, 2), ("c", 1, 5)];
-        let found = found.into_iter().map(|(key, create_revision, mod_revision)| KeyValue {
+        let kvs = [("a", 3, 9), ("b", 2, 2), ("c", 1, 5)];
+        let kvs = kvs.into_iter().map(|(key, create_revision, mod_revision)| KeyValue {
             key: key.into(),
             create_revision,
             mod_revision,
             value: key.into(),
             ..Default::default()
         });
-        let response = finish(request, found.collect(), 3);
+        let response = finish(request, kvs.collect(), 3);
         let keys =
             response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect();
         (keys, response.more)

@@ -23,7 +23,7 @@ use super::framed::appends::AppendChannel;
 use super::framed::heartbeats::Heartbeats;
 use super::network::Network;
 use super::snapshot::{Outgoing, SnapshotHandle};
-use super::traffic::Line;
+use super::traffic::CountingChannel;
 use super::types::{Config, Peer, Snapshot, Vote};
 use super::wire::{self, Malformed};
 use crate::error::Error;
@@ -46,7 +46,7 @@ pub struct Connection {
     network: Network,
     target: u64,
     url: String,
-    client: PeerClient<Line>,
+    client: PeerClient<CountingChannel>,
     counters: PeerCounters,
     /// Whether several appends may be in flight at once.
     pipelined: bool,
@@ -54,7 +54,7 @@ pub struct Connection {
     appends: AppendChannel,
     heartbeats: Heartbeats,
     /// When the last heartbeat was due.
-    beat: Option<Instant>,
+    last_heartbeat: Option<Instant>,
 }
 
 impl Connection {
@@ -74,7 +74,7 @@ impl Connection {
             pipelined,
             appends: AppendChannel::default(),
             heartbeats: Heartbeats::default(),
-            beat: None,
+            last_heartbeat: None,
         }
     }
 
@@ -89,13 +89,13 @@ impl Connection {
     }
 
     /// The gRPC client for the peer's current URL.
-    fn client(&mut self) -> &mut PeerClient<Line> {
+    fn client(&mut self) -> &mut PeerClient<CountingChannel> {
         self.refresh_url();
         &mut self.client
     }
 }
 
-fn failed(status: &Status) -> RPCError<Config> {
+fn rpc_error(status: &Status) -> RPCError<Config> {
     match status.code() {
         Code::Unavailable => RPCError::Unreachable(Unreachable::new(status)),
         _ => RPCError::Network(NetworkError::new(status)),
@@ -111,9 +111,9 @@ fn malformed(error: &Malformed) -> RPCError<Config> {
 }
 
 /// Wraps a message in a request with a timeout.
-fn request<T>(message: T, time: Duration) -> Request<T> {
+fn request<T>(message: T, timeout: Duration) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(time);
+    request.set_timeout(timeout);
     request
 }
 
@@ -136,10 +136,11 @@ fn append_request(append: &AppendEntriesRequest<Config>) -> pb::AppendRequest {
 fn messages(mut cluster: u64) -> impl FnMut(AppendEntriesRequest<Config>) -> pb::AppendRequest {
     let mut sent = None;
     move |append| {
-        let unanswered = append.entries.is_empty() && sent.is_some() && append.prev_log_id == sent;
+        let skip_response =
+            append.entries.is_empty() && sent.is_some() && append.prev_log_id == sent;
         sent = append.entries.last().map(|entry| entry.log_id).or(sent);
         pb::AppendRequest {
-            unanswered,
+            unanswered: skip_response,
             cluster: std::mem::take(&mut cluster),
             ..append_request(&append)
         }
@@ -169,10 +170,10 @@ impl RaftNetworkV2<Config> for Connection {
         option: RPCOption,
     ) -> Result<AppendResult<Config>, RPCError<Config>> {
         use pb::append_response::Result::{Conflict, HigherVote, Partial, Success};
-        let cut_off = self.network.cut_off.load(Ordering::Relaxed);
-        let message = pb::AppendRequest { cut_off, ..append_request(&rpc) };
+        let has_lost_quorum = self.network.has_lost_quorum.load(Ordering::Relaxed);
+        let message = pb::AppendRequest { cut_off: has_lost_quorum, ..append_request(&rpc) };
         let response = self.client().append_once(request(message, option.hard_ttl())).await;
-        let response = response.map_err(|status| failed(&status))?.into_inner();
+        let response = response.map_err(|status| rpc_error(&status))?.into_inner();
         // A unary response omits a log ID that the request implies.
         let log_id = match response.result() {
             Success => rpc
@@ -203,7 +204,7 @@ impl RaftNetworkV2<Config> for Connection {
             // openraft sends no other heartbeat while it waits for this one, so a lost connection
             // must end the wait.
             let deadline = option.hard_ttl();
-            let beats =
+            let responses =
                 futures::stream::unfold((self, input), move |(connection, mut input)| async move {
                     let append = input.next().await?;
                     let response =
@@ -214,26 +215,26 @@ impl RaftNetworkV2<Config> for Connection {
                     Some((response, (connection, input)))
                 });
             return Box::pin(async move {
-                let beats: BoxStream<'s, _> = Box::pin(beats);
-                Ok(beats)
+                let responses: BoxStream<'s, _> = Box::pin(responses);
+                Ok(responses)
             });
         }
         Box::pin(async move {
             self.refresh_url();
-            let is_cut_off = self.network.cut_off.clone();
-            let tell = move |message: pb::AppendRequest| pb::AppendRequest {
-                cut_off: is_cut_off.load(Ordering::Relaxed),
+            let has_lost_quorum = self.network.has_lost_quorum.clone();
+            let add_quorum_flag = move |message: pb::AppendRequest| pb::AppendRequest {
+                cut_off: has_lost_quorum.load(Ordering::Relaxed),
                 ..message
             };
-            let requests = input.map(messages(self.network.cluster())).map(tell);
+            let requests = input.map(messages(self.network.cluster())).map(add_quorum_flag);
             let opened = self.appends.stream(&self.network, self.target, &self.url, requests).await;
-            let answers = opened.map_err(|error| {
+            let responses = opened.map_err(|error| {
                 self.counters.failures.inc();
                 unreachable(&error)
             })?;
-            let results = answers.map(|answer| {
-                let answer = answer.map_err(|error| unreachable(&error))?;
-                stream_result(&answer).map_err(|error| malformed(&error))
+            let results = responses.map(|response| {
+                let response = response.map_err(|error| unreachable(&error))?;
+                stream_result(&response).map_err(|error| malformed(&error))
             });
             let results: BoxStream<'s, _> = Box::pin(results);
             Ok(results)
@@ -245,7 +246,7 @@ impl RaftNetworkV2<Config> for Connection {
         rpc: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_vote(rpc, &option, false).await
+        self.request_vote(rpc, &option, false).await
     }
 
     async fn pre_vote(
@@ -253,7 +254,7 @@ impl RaftNetworkV2<Config> for Connection {
         rpc: VoteRequest<Config>,
         option: RPCOption,
     ) -> Result<VoteResponse<Config>, RPCError<Config>> {
-        self.ask_vote(rpc, &option, true).await
+        self.request_vote(rpc, &option, true).await
     }
 
     async fn full_snapshot(
@@ -263,31 +264,33 @@ impl RaftNetworkV2<Config> for Connection {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<Config>, StreamingError<Config>> {
-        let sent = self.network.metrics.snapshots.send(self.target);
+        let transfer = self.network.metrics.snapshots.send(self.target);
         let state = self.network.state.clone();
         let outgoing = crate::blocking::run(move || Outgoing::new(&state, Some(&vote))).await;
-        let failed = |error: &dyn std::fmt::Display| {
+        let streaming_error = |error: &dyn std::fmt::Display| {
             StreamingError::Network(NetworkError::from_string(error))
         };
-        let outgoing = outgoing.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-        let sending = self.client().snapshot(parts(outgoing));
-        let answer = tokio::select! {
+        let outgoing = outgoing
+            .map_err(|error| streaming_error(&error))?
+            .map_err(|error| streaming_error(&error))?;
+        let sending = self.client().snapshot(chunks(outgoing));
+        let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            answer = sending => answer,
+            response = sending => response,
         };
-        if answer.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
+        if response.as_ref().is_err_and(|status| status.code() == Code::DataLoss) {
             // The follower reports a corrupt snapshot, so verify the local state. If the local
             // state is corrupt, another member must take over as leader, or this member would
             // resend the snapshot forever.
             let state = self.network.state.clone();
-            drop(crate::blocking::run(move || state.examine()).await);
+            drop(crate::blocking::run(move || state.verify()).await);
         }
-        let answer = answer.map_err(|status| match status.code() {
+        let response = response.map_err(|status| match status.code() {
             Code::Unavailable => StreamingError::Unreachable(Unreachable::new(&status)),
             _ => StreamingError::Network(NetworkError::new(&status)),
         })?;
-        sent.done();
-        let vote = wire::to_vote(answer.into_inner().vote.as_ref());
+        transfer.done();
+        let vote = wire::to_vote(response.into_inner().vote.as_ref());
         Ok(SnapshotResponse {
             vote: vote.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?,
         })
@@ -303,21 +306,21 @@ impl RaftNetworkV2<Config> for Connection {
             to: *req.to_node_id(),
             last_log_id: req.last_log_id().map(wire::log_id),
         };
-        let answer = self.client().transfer_leader(request(message, option.hard_ttl())).await;
-        let answer = answer.map_err(|status| failed(&status))?.into_inner();
-        if answer.refused.is_empty() {
+        let response = self.client().transfer_leader(request(message, option.hard_ttl())).await;
+        let response = response.map_err(|status| rpc_error(&status))?.into_inner();
+        if response.refused.is_empty() {
             return Ok(Ok(()));
         }
-        Err(RPCError::Network(NetworkError::from_string(answer.refused)))
+        Err(RPCError::Network(NetworkError::from_string(response.refused)))
     }
 }
 
 /// Streams the chunks of a snapshot. A read error truncates the stream, which the follower detects.
-fn parts(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + 'static {
+fn chunks(outgoing: Outgoing) -> impl Stream<Item = pb::SnapshotChunk> + Send + 'static {
     futures::stream::unfold(outgoing, |mut outgoing| async move {
-        let read = crate::blocking::run(move || (outgoing.part(), outgoing)).await.ok()?;
+        let read = crate::blocking::run(move || (outgoing.next_chunk(), outgoing)).await.ok()?;
         match read {
-            (Ok(part), outgoing) => part.map(|part| (part, outgoing)),
+            (Ok(chunk), outgoing) => chunk.map(|chunk| (chunk, outgoing)),
             (Err(error), _) => {
                 tracing::warn!(%error, "cannot send a snapshot");
                 None
@@ -331,24 +334,25 @@ impl Connection {
         &mut self,
         append: &AppendEntriesRequest<Config>,
     ) -> Result<AppendResult<Config>, RPCError<Config>> {
-        fail_points::pass(FailPoint::BeforeSave).await;
+        fail_points::evaluate_async(FailPoint::BeforeSave).await;
         let now = Instant::now();
-        if is_late(self.beat.replace(now), now, self.network.interval) {
+        if is_late(self.last_heartbeat.replace(now), now, self.network.interval) {
             self.network.metrics.peers.late_heartbeats.inc();
         }
         self.refresh_url();
         let cluster = self.network.cluster();
-        let cut_off = self.network.cut_off.load(Ordering::Relaxed);
-        let request = pb::AppendRequest { cluster, cut_off, ..append_request(append) };
-        let answer = self.heartbeats.send(&self.network, self.target, &self.url, request).await;
-        let answer = answer.map_err(|error| {
+        let has_lost_quorum = self.network.has_lost_quorum.load(Ordering::Relaxed);
+        let request =
+            pb::AppendRequest { cluster, cut_off: has_lost_quorum, ..append_request(append) };
+        let response = self.heartbeats.send(&self.network, self.target, &self.url, request).await;
+        let response = response.map_err(|error| {
             self.counters.failures.inc();
             unreachable(&error)
         })?;
-        stream_result(&answer).map_err(|error| malformed(&error))
+        stream_result(&response).map_err(|error| malformed(&error))
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &mut self,
         rpc: VoteRequest<Config>,
         option: &RPCOption,
@@ -360,21 +364,23 @@ impl Connection {
             leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
-        let time = option.hard_ttl() * VOTE_TIMEOUT_FACTOR;
+        let timeout = option.hard_ttl() * VOTE_TIMEOUT_FACTOR;
         self.refresh_url();
         let mut client = self.network.voting_client(self.target, &self.url);
-        let answer = client.vote(request(message, time)).await;
-        if answer.is_ok() {
-            self.network.has_voted(self.target);
+        let response = client.vote(request(message, timeout)).await;
+        if response.is_ok() {
+            self.network.record_vote_response(self.target);
         }
-        if answer.as_ref().is_err_and(|status| status.message() == Error::MemberRemoved.to_string())
+        if response
+            .as_ref()
+            .is_err_and(|status| status.message() == Error::MemberRemoved.to_string())
         {
             self.network.removed.cancel();
         }
-        let answer = answer.map_err(|status| failed(&status))?.into_inner();
-        let vote = wire::to_vote(answer.vote.as_ref()).map_err(|error| malformed(&error))?;
-        let last_log_id = answer.last_log_id.as_ref().map(wire::to_log_id);
-        Ok(VoteResponse::new(vote, last_log_id, answer.granted))
+        let response = response.map_err(|status| rpc_error(&status))?.into_inner();
+        let vote = wire::to_vote(response.vote.as_ref()).map_err(|error| malformed(&error))?;
+        let last_log_id = response.last_log_id.as_ref().map(wire::to_log_id);
+        Ok(VoteResponse::new(vote, last_log_id, response.granted))
     }
 }
 
@@ -387,13 +393,13 @@ mod tests {
 
     #[test]
     fn a_heartbeat_is_late_after_two_intervals() {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let interval = Duration::from_millis(50);
         let late = |milliseconds| {
-            is_late(Some(begin), begin + Duration::from_millis(milliseconds), interval)
+            is_late(Some(started_at), started_at + Duration::from_millis(milliseconds), interval)
         };
         assert_eq!([50, 100, 101].map(late), [false, false, true]);
-        assert!(!is_late(None, begin, interval), "a leader's first heartbeat is never late");
+        assert!(!is_late(None, started_at, interval), "a leader's first heartbeat is never late");
     }
 
     #[test]
@@ -409,7 +415,7 @@ mod tests {
             leader_commit: None,
         };
         let mut message = messages(7);
-        for (previous, entries, unanswered, why) in [
+        for (previous, entries, skip_response, why) in [
             (3, &[][..], false, "the first one asks what the follower has"),
             (3, &[4, 5], false, "entries are acknowledged"),
             (5, &[], true, "the entries' answer says it already"),
@@ -417,7 +423,7 @@ mod tests {
             (4, &[], false, "it asks about another place"),
             (5, &[6], false, "entries again"),
         ] {
-            assert_eq!(message(append(previous, entries)).unanswered, unanswered, "{why}");
+            assert_eq!(message(append(previous, entries)).unanswered, skip_response, "{why}");
         }
     }
 }

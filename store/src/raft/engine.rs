@@ -15,14 +15,18 @@ use openraft::SnapshotPolicy;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 
-pub use self::change::Step;
-pub use self::status::{Indexes, Lead, Role, Roles};
+pub use self::change::MembershipChange;
+pub use self::status::{Indexes, LeaderStatus, Role, RoleWatcher};
 use super::log::LogStore;
-use super::machine::Machine;
+use super::machine::StateMachine;
 use super::network::Network;
 use super::types::{Batch, LeaderId, Peer, Raft};
 use crate::error::Error;
 use crate::{Options, StartError};
+
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{LeaderStatus as Lead, MembershipChange as Step, RoleWatcher as Roles};
 
 /// A handle to a member's running Raft instance, shared by clones. After Raft stops, pending calls
 /// fail with [`Error::Stopped`].
@@ -39,20 +43,20 @@ impl Engine {
         options: &Options,
         network: Network,
         log: LogStore,
-        machine: Machine,
+        machine: StateMachine,
     ) -> Result<Self, StartError> {
-        let config = Arc::new(config(options).map_err(StartError::Options)?);
+        let config = Arc::new(config(options)?);
         Ok(Self {
             member,
-            raft: Raft::new(member, config, network, log, machine).await.map_err(failed)?,
+            raft: Raft::new(member, config, network, log, machine).await.map_err(start_error)?,
         })
     }
 
     /// Bootstraps a cluster with `members`, unless it is already initialized.
-    pub async fn begin(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
+    pub async fn bootstrap(&self, members: BTreeMap<u64, Peer>) -> Result<(), StartError> {
         // All members initialize with the same membership. Initialization fails harmlessly if a
         // peer has already contacted this member.
-        if !self.raft.is_initialized().await.map_err(failed)?
+        if !self.raft.is_initialized().await.map_err(start_error)?
             && let Err(error) = self.raft.initialize(members).await
         {
             tracing::debug!(%error, "the cluster is already initialized");
@@ -62,7 +66,7 @@ impl Engine {
 
     /// Triggers an immediate election at startup.
     pub async fn campaign(&self) -> Result<(), StartError> {
-        self.raft.trigger().elect(true).await.map_err(failed)
+        self.raft.trigger().elect(true).await.map_err(start_error)
     }
 
     /// Sets whether this member starts elections.
@@ -100,12 +104,12 @@ impl Engine {
     }
 }
 
-fn failed(error: impl std::fmt::Display) -> StartError {
+fn start_error(error: impl std::fmt::Display) -> StartError {
     StartError::Raft(error.to_string())
 }
 
 /// Builds and validates openraft's configuration from a member's options.
-fn config(options: &Options) -> Result<openraft::Config, String> {
+fn config(options: &Options) -> Result<openraft::Config, StartError> {
     let milliseconds = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = openraft::Config {
         cluster_name: "kontiki".to_owned(),
@@ -130,5 +134,5 @@ fn config(options: &Options) -> Result<openraft::Config, String> {
         install_snapshot_timeout: 60_000,
         ..openraft::Config::default()
     };
-    config.validate().map_err(|error| error.to_string())
+    config.validate().map_err(|error| StartError::Options(error.to_string()))
 }

@@ -21,13 +21,17 @@ use crate::fault::{self, InjectedBug};
 use crate::metrics::Metrics;
 use crate::metrics::requests::Counted;
 use crate::service::waiters::Waiters;
-use crate::state::compact::Pace;
+use crate::state::compact::Throttle;
 use crate::state::store::State;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::StateMachine as Machine;
+
 /// Minimum interval between syncs of the WAL mirror.
-const SYNC_PERIOD: Duration = Duration::from_millis(100);
+const MIRROR_SYNC_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of entries applied in one database write.
-const RUN_MAX: usize = 256;
+const APPLY_BATCH_MAX: usize = 256;
 
 /// A batch that takes longer to apply counts as slow. The threshold is etcd's.
 const SLOW_APPLY: Duration = Duration::from_millis(100);
@@ -36,13 +40,13 @@ const IN_PLACE_BYTES_MAX: usize = 256 * 1024;
 
 /// Applies committed entries and delivers the results to waiting proposers.
 #[derive(Clone)]
-pub struct Machine {
+pub struct StateMachine {
     state: Arc<State>,
     waiters: Arc<Waiters>,
     metrics: Arc<Metrics>,
     /// The last flushed state, up to which the log may be purged.
     flushed: Arc<Mutex<Option<SnapshotMeta>>>,
-    pace: Pace,
+    throttle: Throttle,
     wal_mirror: Arc<Mutex<Option<WalMirror>>>,
     /// Notified after each write to the WAL mirror.
     written: Arc<Notify>,
@@ -50,66 +54,66 @@ pub struct Machine {
     syncing: Arc<Mutex<()>>,
 }
 
-impl Machine {
-    /// Creates a state machine over `state`. `pace` throttles physical compaction.
+impl StateMachine {
+    /// Creates a state machine over `state`. `throttle` applies to physical compaction.
     #[must_use]
     pub fn new(
         state: Arc<State>,
         waiters: Arc<Waiters>,
         metrics: Arc<Metrics>,
-        pace: Pace,
+        throttle: Throttle,
     ) -> Self {
         let flushed = Arc::default();
-        let transcript = Arc::default();
+        let wal_mirror = Arc::default();
         let written = Arc::default();
         let syncing = Arc::default();
-        Self { state, waiters, metrics, flushed, pace, wal_mirror: transcript, written, syncing }
+        Self { state, waiters, metrics, flushed, throttle, wal_mirror, written, syncing }
     }
 
     /// Sets the WAL mirror, which records applied entries for etcd's tools.
     #[must_use]
-    pub fn writing(self, transcript: Option<WalMirror>) -> Self {
-        *self.wal_mirror.lock() = transcript;
+    pub fn with_wal_mirror(self, wal_mirror: Option<WalMirror>) -> Self {
+        *self.wal_mirror.lock() = wal_mirror;
         self
     }
 
     /// Writes to the WAL mirror. On failure, the mirror is removed and the member continues without
     /// it.
-    fn note(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
-        let mut transcript = self.wal_mirror.lock();
-        if let Some(Err(error)) = transcript.as_mut().map(write) {
+    fn write_wal_mirror(&self, write: impl FnOnce(&mut WalMirror) -> Result<(), IoError>) {
+        let mut wal_mirror = self.wal_mirror.lock();
+        if let Some(Err(error)) = wal_mirror.as_mut().map(write) {
             tracing::warn!(%error, "cannot write the etcd-format WAL mirror");
-            transcript.take().into_iter().for_each(WalMirror::remove);
+            wal_mirror.take().into_iter().for_each(WalMirror::remove);
         }
     }
 
     /// Syncs the WAL mirror without delaying applies. Blocks.
     fn sync_wal_mirror(&self) {
-        let _turn = self.syncing.lock();
+        let _guard = self.syncing.lock();
         let unsynced = self.wal_mirror.lock().as_mut().map(WalMirror::unsynced);
         let synced =
             unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
-        self.note(|_| synced.unwrap_or(Ok(())));
+        self.write_wal_mirror(|_| synced.unwrap_or(Ok(())));
     }
 
     /// Syncs the WAL mirror after writes, until the member stops. The first write after an idle
     /// period is synced immediately: etcd's robustness suite reads the mirror right after its last
     /// response, on a file system that exposes only synced data.
-    pub async fn keep_transcript(self, stop: CancellationToken) {
+    pub async fn run_wal_mirror_sync(self, stop: CancellationToken) {
         while self.wal_mirror.lock().is_some()
             && stop.run_until_cancelled(self.written.notified()).await.is_some()
         {
             let this = self.clone();
             drop(crate::blocking::run(move || this.sync_wal_mirror()).await);
-            stop.run_until_cancelled(tokio::time::sleep(SYNC_PERIOD)).await;
+            stop.run_until_cancelled(tokio::time::sleep(MIRROR_SYNC_INTERVAL)).await;
         }
     }
 
     /// Removes compacted history in the background.
-    pub fn clean(&self) {
+    pub fn spawn_physical_compaction(&self) {
         let state = self.state.clone();
-        let pace = self.pace.clone();
-        tokio::spawn(crate::blocking::run(move || state.clean(&pace)));
+        let throttle = self.throttle.clone();
+        tokio::spawn(crate::blocking::run(move || state.compact_physically(&throttle)));
     }
 }
 
@@ -120,7 +124,7 @@ async fn blocking<T: Send + 'static, E: std::error::Error + Send + Sync + 'stati
     crate::blocking::run(work).await.map_err(IoError::other)?.map_err(IoError::other)
 }
 
-impl RaftStateMachine<Config> for Machine {
+impl RaftStateMachine<Config> for StateMachine {
     type SnapshotData = SnapshotHandle;
     type SnapshotBuilder = Self;
 
@@ -132,47 +136,50 @@ impl RaftStateMachine<Config> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<Config>, IoError>> + Unpin + OptionalSend,
     {
-        let mut runs = entries.ready_chunks(RUN_MAX);
-        while let Some(run) = runs.next().await {
-            let mut entries = Vec::with_capacity(run.len());
+        let mut batches = entries.ready_chunks(APPLY_BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            let mut entries = Vec::with_capacity(batch.len());
             let mut responders = Vec::new();
             let mut leader: Option<LeaderId> = None;
-            for item in run {
+            for item in batch {
                 let (entry, responder) = item?;
                 leader = Some(entry.log_id.leader_id);
                 entries.push(entry);
                 responders.extend(responder);
             }
             if entries.iter().any(|entry| matches!(entry.payload, EntryPayload::Membership(_))) {
-                fail_points::pass(FailPoint::BeforeApplyMembership).await;
+                fail_points::evaluate_async(FailPoint::BeforeApplyMembership).await;
             }
-            fail_points::pass(FailPoint::BeforeApply).await;
-            let begin = Instant::now();
+            fail_points::evaluate_async(FailPoint::BeforeApply).await;
+            let started_at = Instant::now();
             // Every write waits for its entry to be applied, and most applies cost less than two
             // thread switches. Small batches are therefore applied inline, and `State::apply`
             // handles any blocking disk access itself.
             let bytes = entries.iter().map(payload_bytes).sum::<usize>();
-            self.note(|transcript| transcript.add(&entries));
+            self.write_wal_mirror(|wal_mirror| wal_mirror.add(&entries));
             self.written.notify_one();
             let apply = || self.state.apply(entries);
-            let applied =
-                if bytes > IN_PLACE_BYTES_MAX { crate::blocking::here(apply) } else { apply() };
-            let (decided, compacted) = applied.map_err(IoError::other)?;
-            let taken = begin.elapsed();
-            self.metrics.apply.observe(taken.as_secs_f64());
-            if taken > SLOW_APPLY {
+            let applied = if bytes > IN_PLACE_BYTES_MAX {
+                crate::blocking::run_in_place(apply)
+            } else {
+                apply()
+            };
+            let (results, compacted) = applied.map_err(IoError::other)?;
+            let elapsed = started_at.elapsed();
+            self.metrics.apply.observe(elapsed.as_secs_f64());
+            if elapsed > SLOW_APPLY {
                 self.metrics.slow_applies.inc();
             }
-            self.waiters.decided(decided);
-            self.state.announce();
+            self.waiters.complete(results);
+            self.state.notify_subscribers();
             if let Some(leader) = leader {
-                self.waiters.passed(leader);
+                self.waiters.record_applied_leader(leader);
             }
             for responder in responders {
                 responder.send(());
             }
             if compacted {
-                self.clean();
+                self.spawn_physical_compaction();
             }
         }
         Ok(())
@@ -190,36 +197,36 @@ impl RaftStateMachine<Config> for Machine {
         let state = self.state.clone();
         let _applying = Counted::new(&self.metrics.snapshots.applying);
         // The snapshot is complete, so proposals sent from here on are committed after it.
-        let undecided = self.waiters.undecided();
+        let in_flight = self.waiters.in_flight();
         match snapshot {
             // The snapshot refers to the current state, so there is nothing to install.
-            SnapshotHandle::Local(own) if Arc::ptr_eq(&own, &state) => {}
+            SnapshotHandle::Local(local) if Arc::ptr_eq(&local, &state) => {}
             SnapshotHandle::Local(other) => {
                 let install = move || {
-                    let path = state.outgoing();
+                    let path = state.outgoing_directory();
                     other.database().checkpoint(path.path())?;
                     state.install(path.path())
                 };
                 blocking(install).await?;
             }
             SnapshotHandle::Received(directory) => {
-                fail_points::pass(FailPoint::BeforeApplySnapshot).await;
-                fail_points::pass(FailPoint::BeforeOpenSnapshot).await;
+                fail_points::evaluate_async(FailPoint::BeforeApplySnapshot).await;
+                fail_points::evaluate_async(FailPoint::BeforeOpenSnapshot).await;
                 tracing::info!(
                     path = %directory.path().display(),
                     "Recovering from snapshot backend",
                 );
                 blocking(move || state.install(directory.path())).await?;
-                fail_points::pass(FailPoint::AfterApplySnapshot).await;
+                fail_points::evaluate_async(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
-                self.note(WalMirror::skip);
-                crate::blocking::here(|| self.sync_wal_mirror());
+                self.write_wal_mirror(WalMirror::skip);
+                crate::blocking::run_in_place(|| self.sync_wal_mirror());
                 // The sender may have been in the middle of a physical compaction.
-                self.clean();
+                self.spawn_physical_compaction();
             }
         }
         // The results of proposals that the snapshot covers are lost.
-        self.waiters.lost(&undecided);
+        self.waiters.fail_indeterminate(&in_flight);
         *self.flushed.lock() = Some(meta.clone());
         Ok(())
     }
@@ -230,7 +237,7 @@ impl RaftStateMachine<Config> for Machine {
     }
 }
 
-impl RaftSnapshotBuilder<Config> for Machine {
+impl RaftSnapshotBuilder<Config> for StateMachine {
     type SnapshotData = SnapshotHandle;
 
     /// Flushes the state instead of copying it, so that the log can be purged up to this point.
@@ -238,7 +245,7 @@ impl RaftSnapshotBuilder<Config> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot, IoError> {
         let this = self.clone();
         let flush = move || {
-            let flushed = if fault::makes(InjectedBug::PurgeUnflushed) {
+            let flushed = if fault::is_injected(InjectedBug::PurgeUnflushed) {
                 Ok(this.state.applied())
             } else {
                 this.state.flush()
@@ -247,9 +254,9 @@ impl RaftSnapshotBuilder<Config> for Machine {
             this.sync_wal_mirror();
             flushed
         };
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let (last_log_id, last_membership) = blocking(flush).await?;
-        self.metrics.state_flush.observe(begin.elapsed().as_secs_f64());
+        self.metrics.state_flush.observe(started_at.elapsed().as_secs_f64());
         let meta = SnapshotMeta { last_log_id, last_membership };
         *self.flushed.lock() = Some(meta.clone());
         Ok(Snapshot { meta, snapshot: SnapshotHandle::Local(self.state.clone()) })
@@ -277,12 +284,16 @@ mod tests {
         let budget = Arc::new(Budget::new(8 << 20));
         let state =
             State::open(&directory.path().join("state"), identity, budget, Arc::default()).unwrap();
-        let transcript = WalMirror::open(directory.path(), identity, true, 1).unwrap();
+        let wal_mirror = WalMirror::open(directory.path(), identity, true, 1).unwrap();
         let (waiters, _queue) = Waiters::new(1);
-        let machine =
-            Machine::new(Arc::new(state), Arc::new(waiters), Arc::default(), Pace::default());
-        let mut machine = machine.writing(transcript);
-        let keeper = tokio::spawn(machine.clone().keep_transcript(CancellationToken::new()));
+        let machine = StateMachine::new(
+            Arc::new(state),
+            Arc::new(waiters),
+            Arc::default(),
+            Throttle::default(),
+        );
+        let mut machine = machine.with_wal_mirror(wal_mirror);
+        let sync_task = tokio::spawn(machine.clone().run_wal_mirror_sync(CancellationToken::new()));
         let operation = wire_pb::proposal::Operation::Put(pb::PutRequest {
             key: "a".into(),
             ..Default::default()
@@ -298,6 +309,6 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(machine.wal_mirror.lock().as_mut().unwrap().unsynced().unwrap().is_none());
-        keeper.abort();
+        sync_task.abort();
     }
 }

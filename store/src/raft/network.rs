@@ -13,9 +13,9 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::Connection;
-use super::framed::reverse::Offers;
-use super::framed::unary::{self, Answer, Idle, Question, Unanswered};
-use super::traffic::Line;
+use super::framed::reverse::ReverseConnections;
+use super::framed::unary::{self, Answer, ConnectionPool, Question, RequestError};
+use super::traffic::CountingChannel;
 use super::types::{Config, Membership, Peer};
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::metrics::Metrics;
@@ -24,7 +24,7 @@ use crate::state::store::State;
 use crate::tls::Connector;
 
 /// A peer's URL and metrics.
-struct Known {
+struct KnownPeer {
     url: String,
     counters: PeerCounters,
 }
@@ -32,16 +32,16 @@ struct Known {
 /// Number of consecutive vote requests without a response after which a shared client reconnects.
 /// Greater than 1, because the first request may time out during the handshake on a high-latency
 /// link.
-const UNANSWERED_MAX: u32 = 2;
+const MISSED_RESPONSES_MAX: u32 = 2;
 
 /// A gRPC client that callers share.
-struct Shared {
+struct SharedClient {
     url: String,
-    client: PeerClient<Line>,
+    client: PeerClient<CountingChannel>,
     /// The TLS configuration when the client was created.
     tls: Option<Arc<rustls::ClientConfig>>,
     /// Vote requests sent since the last response.
-    unanswered: u32,
+    missed_responses: u32,
 }
 
 /// Opens and caches connections to peers.
@@ -50,18 +50,18 @@ pub struct Network {
     connector: Connector,
     pub(super) state: Arc<State>,
     /// The current peers. A changed URL takes effect with the next message.
-    members: Arc<Mutex<BTreeMap<u64, Known>>>,
+    members: Arc<Mutex<BTreeMap<u64, KnownPeer>>>,
     pub(super) metrics: Arc<Metrics>,
     /// Cached clients for infrequent RPCs, so that votes do not need a handshake each time.
-    clients: Arc<Mutex<BTreeMap<u64, Shared>>>,
+    clients: Arc<Mutex<BTreeMap<u64, SharedClient>>>,
     /// Pooled connections for unary requests.
-    idle: Idle,
+    pool: ConnectionPool,
     /// Reverse connections for unary requests to peers that cannot be dialed.
-    offers: Offers,
+    reverse_connections: ReverseConnections,
     /// ID of the last foreign cluster that connected, to avoid repeated warnings.
-    foreign: Arc<AtomicU64>,
+    last_foreign_cluster: Arc<AtomicU64>,
     /// Whether this member is the leader and has lost contact with a quorum.
-    pub(super) cut_off: Arc<AtomicBool>,
+    pub(super) has_lost_quorum: Arc<AtomicBool>,
     /// Cancelled when a peer reports that this member has been removed.
     pub(super) removed: CancellationToken,
     /// The heartbeat interval.
@@ -78,21 +78,22 @@ impl Network {
         removed: CancellationToken,
         interval: Duration,
     ) -> Self {
-        let (members, clients) = <(Arc<_>, Arc<_>)>::default();
-        let idle = Idle::default();
-        let offers = Offers::default();
-        let foreign = Arc::default();
-        let cut_off = Arc::default();
+        let members = Arc::default();
+        let clients = Arc::default();
+        let pool = ConnectionPool::default();
+        let reverse_connections = ReverseConnections::default();
+        let last_foreign_cluster = Arc::default();
+        let has_lost_quorum = Arc::default();
         Self {
             connector,
             state,
             members,
             metrics,
             clients,
-            idle,
-            offers,
-            foreign,
-            cut_off,
+            pool,
+            reverse_connections,
+            last_foreign_cluster,
+            has_lost_quorum,
             removed,
             interval,
         }
@@ -100,17 +101,17 @@ impl Network {
 
     /// Sets the flag in outgoing appends that marks this leader as having lost its quorum, so that
     /// the followers it still reaches do not treat it as healthy.
-    pub fn set_cut_off(&self, is_cut_off: bool) {
-        self.cut_off.store(is_cut_off, Ordering::Relaxed);
+    pub fn set_quorum_lost(&self, has_lost_quorum: bool) {
+        self.has_lost_quorum.store(has_lost_quorum, Ordering::Relaxed);
     }
 
     /// Updates the peers and their URLs from a membership.
-    pub fn learn(&self, membership: &Membership) {
-        let known = |(id, peer): (&u64, &Peer)| {
-            (*id, Known { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) })
+    pub fn update_peers(&self, membership: &Membership) {
+        let to_known_peer = |(id, peer): (&u64, &Peer)| {
+            (*id, KnownPeer { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) })
         };
         let others = membership.nodes().filter(|(id, _)| **id != self.state.member_id());
-        let members: BTreeMap<u64, Known> = others.map(known).collect();
+        let members: BTreeMap<u64, KnownPeer> = others.map(to_known_peer).collect();
         self.clients.lock().retain(|id, _| members.contains_key(id));
         *self.members.lock() = members;
     }
@@ -118,19 +119,19 @@ impl Network {
     /// A peer's current URL.
     #[must_use]
     pub(super) fn url_of(&self, member: u64) -> Option<String> {
-        self.members.lock().get(&member).map(|known| known.url.clone())
+        self.members.lock().get(&member).map(|peer| peer.url.clone())
     }
 
     /// The counters of `member`; `None` if it is not a known peer.
     #[must_use]
     pub fn counters(&self, member: u64) -> Option<PeerCounters> {
-        self.members.lock().get(&member).map(|known| known.counters.clone())
+        self.members.lock().get(&member).map(|peer| peer.counters.clone())
     }
 
     /// Whether `member` is a known peer, or this member has just joined and has no peers yet. Keeps
     /// arbitrary IDs from exhausting memory.
     #[must_use]
-    pub(super) fn may_know(&self, member: u64) -> bool {
+    pub(super) fn may_be_peer(&self, member: u64) -> bool {
         let members = self.members.lock();
         members.is_empty() || members.contains_key(&member)
     }
@@ -145,7 +146,7 @@ impl Network {
     /// Cluster ID 0, which older members send, is accepted.
     pub(super) fn is_foreign(&self, cluster: u64) -> bool {
         let is_foreign = cluster != 0 && cluster != self.cluster();
-        if is_foreign && self.foreign.swap(cluster, Ordering::Relaxed) != cluster {
+        if is_foreign && self.last_foreign_cluster.swap(cluster, Ordering::Relaxed) != cluster {
             let local = format!("{:x}", self.cluster());
             let remote = format!("{cluster:x}");
             tracing::warn!(
@@ -157,15 +158,16 @@ impl Network {
         is_foreign
     }
 
-    /// The counters of a peer that this member dials, even if `learn` has not registered it yet.
+    /// The counters of a peer that this member dials, even if `update_peers` has not registered it
+    /// yet.
     #[must_use]
-    pub(super) fn counters_of(&self, member: u64) -> PeerCounters {
+    pub(super) fn counters_or_create(&self, member: u64) -> PeerCounters {
         self.counters(member).unwrap_or_else(|| self.metrics.peers.of(member))
     }
 
     /// This member's ID.
     #[must_use]
-    pub(super) fn own(&self) -> u64 {
+    pub(super) fn member_id(&self) -> u64 {
         self.state.member_id()
     }
 
@@ -176,37 +178,37 @@ impl Network {
 
     /// Sends a unary request over the framed protocol, using a reverse connection if the peer
     /// cannot be dialed.
-    pub async fn ask(
+    pub async fn send(
         &self,
         member: u64,
         url: &str,
-        question: Question,
-    ) -> Result<Answer, Unanswered> {
-        match self.offers.ask(member, &question).await {
-            Some(answer) => answer,
-            None => self.ask_by_call(member, url, question).await,
+        request: Question,
+    ) -> Result<Answer, RequestError> {
+        match self.reverse_connections.send(member, &request).await {
+            Some(response) => response,
+            None => self.send_direct(member, url, request).await,
         }
     }
 
-    /// Like `ask`, but never uses a reverse connection.
-    pub async fn ask_by_call(
+    /// Like `send`, but never uses a reverse connection.
+    pub async fn send_direct(
         &self,
         member: u64,
         url: &str,
-        question: Question,
-    ) -> Result<Answer, Unanswered> {
-        unary::ask(self, &self.idle, member, url, question).await
+        request: Question,
+    ) -> Result<Answer, RequestError> {
+        unary::send(self, &self.pool, member, url, request).await
     }
 
     /// The reverse connections that peers have opened.
     #[must_use]
-    pub fn offers(&self) -> &Offers {
-        &self.offers
+    pub fn reverse_connections(&self) -> &ReverseConnections {
+        &self.reverse_connections
     }
 
     /// The shared gRPC client for infrequent RPCs to a peer.
     #[must_use]
-    pub fn shared_client(&self, member: u64, url: &str) -> PeerClient<Line> {
+    pub fn shared_client(&self, member: u64, url: &str) -> PeerClient<CountingChannel> {
         let tls = self.connector.tls_config();
         let mut clients = self.clients.lock();
         if let Some(shared) = clients.get(&member).filter(|shared| shared.url == url)
@@ -217,44 +219,47 @@ impl Network {
         let client = self.client(member, url);
         clients.insert(
             member,
-            Shared { url: url.to_owned(), client: client.clone(), tls, unanswered: 0 },
+            SharedClient { url: url.to_owned(), client: client.clone(), tls, missed_responses: 0 },
         );
         client
     }
 
     /// The shared client, for a vote request. Votes time out before a lost connection is detected,
-    /// so the client is replaced after `UNANSWERED_MAX` requests without a response.
-    pub(super) fn voting_client(&self, member: u64, url: &str) -> PeerClient<Line> {
+    /// so the client is replaced after `MISSED_RESPONSES_MAX` requests without a response.
+    pub(super) fn voting_client(&self, member: u64, url: &str) -> PeerClient<CountingChannel> {
         let mut clients = self.clients.lock();
-        if clients.get(&member).is_some_and(|shared| shared.unanswered >= UNANSWERED_MAX) {
+        if clients
+            .get(&member)
+            .is_some_and(|shared| shared.missed_responses >= MISSED_RESPONSES_MAX)
+        {
             clients.remove(&member);
         }
         drop(clients);
         let client = self.shared_client(member, url);
         if let Some(shared) = self.clients.lock().get_mut(&member) {
-            shared.unanswered += 1;
+            shared.missed_responses += 1;
         }
         client
     }
 
     /// Records a response to a vote request.
-    pub(super) fn has_voted(&self, member: u64) {
+    pub(super) fn record_vote_response(&self, member: u64) {
         if let Some(shared) = self.clients.lock().get_mut(&member) {
-            shared.unanswered = 0;
+            shared.missed_responses = 0;
         }
     }
 
     /// A gRPC client with a dedicated connection to a peer.
     #[must_use]
-    pub fn client(&self, member: u64, url: &str) -> PeerClient<Line> {
-        PeerClient::new(self.line(member, url))
+    pub fn client(&self, member: u64, url: &str) -> PeerClient<CountingChannel> {
+        PeerClient::new(self.channel(member, url))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX)
     }
 
     /// A dedicated gRPC channel to a peer.
-    pub(crate) fn line(&self, member: u64, url: &str) -> Line {
-        Line::new(self.connector.channel(url), self, self.metrics.peers.of(member))
+    pub(crate) fn channel(&self, member: u64, url: &str) -> CountingChannel {
+        CountingChannel::new(self.connector.channel(url), self, self.metrics.peers.of(member))
     }
 }
 

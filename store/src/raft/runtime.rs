@@ -19,18 +19,22 @@ use tokio::time::error::Elapsed;
 #[doc(hidden)]
 pub use self::ExtendableTimeout as Patient;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::extend_timeout as wait;
+
 /// openraft deprecates this path in favour of a separate crate, which it uses internally.
 #[allow(deprecated)]
 type Tokio = openraft::impls::TokioRuntime;
 
 thread_local! {
     /// The new timeout requested by the future that is being polled.
-    static WANTED: Cell<Option<Duration>> = const { Cell::new(None) };
+    static REQUESTED_TIMEOUT: Cell<Option<Duration>> = const { Cell::new(None) };
 }
 
-/// Resets the calling future's timeout to `time` from now, overriding the original one.
-pub fn wait(time: Duration) {
-    WANTED.set(Some(time));
+/// Resets the calling future's timeout to `duration` from now, overriding the original one.
+pub fn extend_timeout(duration: Duration) {
+    REQUESTED_TIMEOUT.set(Some(duration));
 }
 
 /// A timeout that the wrapped future can extend.
@@ -43,15 +47,17 @@ impl<T: Future> Future for ExtendableTimeout<T> {
     type Output = Result<T::Output, Elapsed>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let found = self.future.as_mut().poll(context);
-        if let Some(time) = WANTED.take() {
-            self.deadline = Box::pin(tokio::time::timeout(time, pending()));
+        let polled = self.future.as_mut().poll(context);
+        if let Some(duration) = REQUESTED_TIMEOUT.take() {
+            self.deadline = Box::pin(tokio::time::timeout(duration, pending()));
         }
-        match found {
+        match polled {
             Poll::Ready(value) => Poll::Ready(Ok(value)),
-            Poll::Pending => {
-                self.deadline.as_mut().poll(context).map(|over| over.map(|never| match never {}))
-            }
+            Poll::Pending => self
+                .deadline
+                .as_mut()
+                .poll(context)
+                .map(|result| result.map(|never| match never {})),
         }
     }
 }
@@ -133,13 +139,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn future_can_extend_its_timeout() {
         let second = Duration::from_secs(1);
-        for (wanted, comes) in [(None, false), (Some(second * 2), true), (Some(second / 2), false)]
+        for (extension, completes) in
+            [(None, false), (Some(second * 2), true), (Some(second / 2), false)]
         {
-            let answer = async {
-                wanted.into_iter().for_each(wait);
+            let response = async {
+                extension.into_iter().for_each(extend_timeout);
                 tokio::time::sleep(second).await;
             };
-            assert_eq!(Runtime::timeout(second / 10, answer).await.is_ok(), comes, "{wanted:?}");
+            assert_eq!(
+                Runtime::timeout(second / 10, response).await.is_ok(),
+                completes,
+                "{extension:?}"
+            );
         }
     }
 }

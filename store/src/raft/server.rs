@@ -22,7 +22,7 @@ use crate::state::database::StateError;
 use crate::state::rocks::Budget;
 
 /// How long a removed member keeps responding, as in etcd.
-const LAST_ANSWERS: Duration = Duration::from_millis(100);
+const REMOVAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 
 /// The status code returned to a joining member that is too old for the cluster. No other response
 /// uses it.
@@ -73,12 +73,12 @@ impl PeerApi for PeerService {
     ) -> Result<Response<pb::AppendResponse>, Status> {
         use pb::append_response::Result::{Conflict, HigherVote, Success};
         let request = request.into_inner();
-        let is_cut_off = request.cut_off;
-        let answer = self.raft.append_entries(to_append(request)?).await.map_err(stopped)?;
-        if !is_cut_off && !matches!(answer, Err(AppendError::HigherVote(_))) {
-            self.core.heard.note();
+        let has_lost_quorum = request.cut_off;
+        let response = self.raft.append_entries(to_append(request)?).await.map_err(stopped)?;
+        if !has_lost_quorum && !matches!(response, Err(AppendError::HigherVote(_))) {
+            self.core.heard.record();
         }
-        let (result, vote) = match answer {
+        let (result, vote) = match response {
             Ok(_) => (Success, None),
             Err(AppendError::Conflict { .. }) => (Conflict, None),
             Err(AppendError::HigherVote(vote)) => (HigherVote, Some(vote)),
@@ -100,23 +100,23 @@ impl PeerApi for PeerService {
             return Err(Error::MemberRemoved.into());
         }
         let last_log_id = request.last_log_id.as_ref().map(wire::to_log_id);
-        let mut sent_request = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
+        let mut vote_request = VoteRequest::new(wire::to_vote(request.vote.as_ref())?, last_log_id);
         if request.leadership_transfer {
             // The peer protocol does not name the leader that began the transfer, so it overrides
             // the lease of whichever leader this member follows. That is safe, because no read
             // relies on a leader's lease.
-            sent_request.leadership_transfer_from = Some(self.core.raft()?.vote().await?);
+            vote_request.leadership_transfer_from = Some(self.core.raft()?.vote().await?);
         }
-        let answer = if request.pre_vote {
-            self.raft.pre_vote(sent_request).await
+        let response = if request.pre_vote {
+            self.raft.pre_vote(vote_request).await
         } else {
-            self.raft.vote(sent_request).await
+            self.raft.vote(vote_request).await
         };
-        let answer = answer.map_err(stopped)?;
+        let response = response.map_err(stopped)?;
         Ok(Response::new(pb::VoteResponse {
-            vote: Some(wire::vote(&answer.vote)),
-            granted: answer.vote_granted,
-            last_log_id: answer.last_log_id.as_ref().map(wire::log_id),
+            vote: Some(wire::vote(&response.vote)),
+            granted: response.vote_granted,
+            last_log_id: response.last_log_id.as_ref().map(wire::log_id),
         }))
     }
 
@@ -126,37 +126,38 @@ impl PeerApi for PeerService {
     ) -> Result<Response<pb::SnapshotResponse>, Status> {
         let member =
             request.metadata().get(MEMBER).and_then(|member| member.to_str().ok()?.parse().ok());
-        let known = member.filter(|member| self.core.network.may_know(*member));
+        let known_member = member.filter(|member| self.core.network.may_be_peer(*member));
         let metrics = &self.core.metrics.snapshots;
-        let receiving = known.map(|member| metrics.receive(member));
-        let mut parts = request.into_inner();
-        let failed = |error: ReceiveError| {
-            if let ReceiveError::State(StateError::TooOld(why)) = &error {
-                tracing::error!("{why}");
+        let receiving = known_member.map(|member| metrics.receive(member));
+        let mut chunks = request.into_inner();
+        let to_status = |error: ReceiveError| {
+            if let ReceiveError::State(StateError::TooOld(reason)) = &error {
+                tracing::error!("{reason}");
                 self.core.state.failed().cancel();
             }
             tracing::warn!(?error, "rejected a snapshot");
             Status::new(
-                if error.is_damage() { tonic::Code::DataLoss } else { tonic::Code::Internal },
+                if error.is_corruption() { tonic::Code::DataLoss } else { tonic::Code::Internal },
                 error.to_string(),
             )
         };
         let mut incoming = Incoming::new(&self.core.state, self.budget.clone(), metrics.clone())
-            .map_err(failed)?;
-        while let Some(part) = parts.message().await? {
-            let stored = crate::blocking::run(move || incoming.part(part).map(|()| incoming)).await;
-            incoming = stored.map_err(stopped)?.map_err(failed)?;
+            .map_err(to_status)?;
+        while let Some(chunk) = chunks.message().await? {
+            let stored =
+                crate::blocking::run(move || incoming.write_chunk(chunk).map(|()| incoming)).await;
+            incoming = stored.map_err(stopped)?.map_err(to_status)?;
         }
         let finished = crate::blocking::run(move || incoming.finish()).await;
-        let (vote, meta, snapshot) = finished.map_err(stopped)?.map_err(failed)?;
+        let (vote, meta, snapshot) = finished.map_err(stopped)?.map_err(to_status)?;
         tracing::info!(last = ?meta.last_log_id, "received a snapshot");
         receiving.into_iter().for_each(Transfer::done);
-        let answer = self
+        let response = self
             .raft
             .install_full_snapshot(vote, Snapshot { meta, snapshot })
             .await
             .map_err(stopped)?;
-        Ok(Response::new(pb::SnapshotResponse { vote: Some(wire::vote(&answer.vote)) }))
+        Ok(Response::new(pb::SnapshotResponse { vote: Some(wire::vote(&response.vote)) }))
     }
 
     async fn transfer_leader(
@@ -167,8 +168,8 @@ impl PeerApi for PeerService {
         let from = wire::to_vote(request.from.as_ref())?;
         let last_log_id = request.last_log_id.as_ref().map(wire::to_log_id);
         let transfer = TransferLeaderRequest::new(from, request.to, last_log_id);
-        let answer = self.raft.handle_transfer_leader(transfer).await.map_err(stopped)?;
-        let refused = answer.err().map(|error| error.to_string()).unwrap_or_default();
+        let response = self.raft.handle_transfer_leader(transfer).await.map_err(stopped)?;
+        let refused = response.err().map(|error| error.to_string()).unwrap_or_default();
         Ok(Response::new(pb::TransferLeaderResponse { refused }))
     }
 
@@ -191,9 +192,9 @@ impl PeerApi for PeerService {
         // rejected too.
         let joining = Versions::new(
             self.core.state.versions().cluster,
-            LogVersion::of(request.into_inner().log_version),
+            LogVersion::from_wire(request.into_inner().log_version),
         );
-        joining.map_err(|why| Status::new(TOO_OLD, why.to_string()))?;
+        joining.map_err(|reason| Status::new(TOO_OLD, reason.to_string()))?;
         let (_, membership) = self.core.state.applied();
         let members =
             membership.membership().nodes().map(|(id, peer)| wire::member(*id, peer)).collect();
@@ -206,17 +207,18 @@ impl PeerApi for PeerService {
     ) -> Result<Response<pb::StartedResponse>, Status> {
         let pb::StartedRequest { member, peer_urls } = request.into_inner();
         let (_, membership) = self.core.state.applied();
-        let is_there = |peer: &Peer| peer.urls.iter().any(|url| peer_urls.contains(url));
-        let mut named = membership
+        let has_url = |peer: &Peer| peer.urls.iter().any(|url| peer_urls.contains(url));
+        let mut candidates = membership
             .membership()
             .nodes()
-            .filter(|(_, peer)| is_there(peer))
+            .filter(|(_, peer)| has_url(peer))
             .map(|(id, _)| *id)
             .chain([member]);
-        let known = named.find(|member| self.core.state.attributes(*member).is_some());
+        let started_member =
+            candidates.find(|member| self.core.state.attributes(*member).is_some());
         Ok(Response::new(pb::StartedResponse {
-            started: known.is_some(),
-            member: known.unwrap_or_default(),
+            started: started_member.is_some(),
+            member: started_member.unwrap_or_default(),
         }))
     }
 
@@ -238,7 +240,7 @@ impl PeerApi for PeerService {
             // Delay the shutdown: a client that requested the removal through this member is still
             // waiting for its response.
             tokio::spawn(async move {
-                tokio::time::sleep(LAST_ANSWERS).await;
+                tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
                 removed.cancel();
             });
         }

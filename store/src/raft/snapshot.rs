@@ -15,7 +15,7 @@ use super::types::{SnapshotMeta, Vote};
 use super::wire;
 use crate::directory::DirectoryGuard;
 use crate::fail_points::{self, FailPoint};
-use crate::limits::SNAPSHOT_PART_BYTES;
+use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::log_version::{LogVersion, Versions};
 use crate::metrics::snapshots::Snapshots;
 use crate::state::database::{Database, StateError};
@@ -50,8 +50,8 @@ pub enum ReceiveError {
 impl ReceiveError {
     /// Whether the files were transferred intact but are corrupt.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
-        matches!(self, Self::State(error) if error.is_damage())
+    pub fn is_corruption(&self) -> bool {
+        matches!(self, Self::State(error) if error.is_corruption())
     }
 }
 
@@ -69,7 +69,7 @@ impl Outgoing {
     /// Creates a checkpoint. `vote` is the leader's vote, which a follower requires. Blocks.
     pub fn new(state: &State, vote: Option<&Vote>) -> Result<Self, StateError> {
         let mut outgoing = Self {
-            directory: state.outgoing(),
+            directory: state.outgoing_directory(),
             header: None,
             files: vec![],
             open: None,
@@ -93,10 +93,10 @@ impl Outgoing {
     }
 
     /// Reads the next chunk. Blocks on the disk.
-    pub fn part(&mut self) -> Result<Option<pb::SnapshotChunk>, IoError> {
+    pub fn next_chunk(&mut self) -> Result<Option<pb::SnapshotChunk>, IoError> {
         let part = match self.header.take() {
             Some(header) => Some(Part::Header(header)),
-            None => match self.file()? {
+            None => match self.read_file_chunk()? {
                 Some(file) => Some(Part::File(file)),
                 None => (!std::mem::replace(&mut self.ended, true)).then_some(Part::End(true)),
             },
@@ -104,7 +104,7 @@ impl Outgoing {
         Ok(part.map(|part| pb::SnapshotChunk { part: Some(part) }))
     }
 
-    fn file(&mut self) -> Result<Option<pb::SnapshotFile>, IoError> {
+    fn read_file_chunk(&mut self) -> Result<Option<pb::SnapshotFile>, IoError> {
         if self.open.is_none() {
             let Some(name) = self.files.pop() else { return Ok(None) };
             let file = std::fs::File::open(self.directory.path().join(&name))?;
@@ -112,7 +112,7 @@ impl Outgoing {
         }
         let Some((name, file)) = &mut self.open else { return Ok(None) };
         let name = name.clone();
-        let mut data = vec![0; SNAPSHOT_PART_BYTES];
+        let mut data = vec![0; SNAPSHOT_CHUNK_BYTES];
         let length = file.read(&mut data)?;
         data.truncate(length);
         if length == 0 {
@@ -128,13 +128,13 @@ pub struct Incoming {
     directory: DirectoryGuard,
     budget: Arc<Budget>,
     /// The newest log version that this member supports.
-    own: LogVersion,
+    supported_version: LogVersion,
     vote: Option<Vote>,
     open: Option<(String, std::fs::File)>,
     complete: bool,
-    begin: Instant,
+    started_at: Instant,
     /// Total time spent in fsync.
-    syncing: Duration,
+    sync_time: Duration,
     metrics: Snapshots,
 }
 
@@ -145,48 +145,48 @@ impl Incoming {
         budget: Arc<Budget>,
         metrics: Snapshots,
     ) -> Result<Self, ReceiveError> {
-        let directory = state.incoming()?;
-        let own = state.versions().own;
-        let begin = Instant::now();
+        let directory = state.create_incoming_directory()?;
+        let supported_version = state.versions().own;
+        let started_at = Instant::now();
         Ok(Self {
             directory,
             budget,
-            own,
+            supported_version,
             vote: None,
             open: None,
             complete: false,
-            begin,
-            syncing: Duration::ZERO,
+            started_at,
+            sync_time: Duration::ZERO,
             metrics,
         })
     }
 
     /// Processes the next chunk. Blocks on the disk.
-    pub fn part(&mut self, chunk: pb::SnapshotChunk) -> Result<(), ReceiveError> {
+    pub fn write_chunk(&mut self, chunk: pb::SnapshotChunk) -> Result<(), ReceiveError> {
         match chunk.part.ok_or(ReceiveError::Malformed("empty part"))? {
             Part::Header(header) => {
                 // Check the version first: files in a newer format could be misreported to the
                 // sender as corrupt.
-                Versions::new(LogVersion::of(header.version), self.own)
+                Versions::new(LogVersion::from_wire(header.version), self.supported_version)
                     .map_err(StateError::from)?;
                 let vote = wire::to_vote(header.vote.as_ref());
                 self.vote = Some(vote.map_err(|_| ReceiveError::Malformed("no vote"))?);
                 Ok(())
             }
-            Part::File(part) => self.file(part),
+            Part::File(part) => self.write_file_chunk(part),
             Part::End(_) => {
-                fail_points::reach(FailPoint::BeforeSaveSnapshot);
+                fail_points::evaluate(FailPoint::BeforeSaveSnapshot);
                 self.close()?;
                 self.sync(&std::fs::File::open(self.directory.path())?)?;
-                fail_points::reach(FailPoint::AfterSaveSnapshot);
-                self.metrics.saved(self.begin.elapsed(), self.syncing);
+                fail_points::evaluate(FailPoint::AfterSaveSnapshot);
+                self.metrics.saved(self.started_at.elapsed(), self.sync_time);
                 self.complete = true;
                 Ok(())
             }
         }
     }
 
-    fn file(&mut self, part: pb::SnapshotFile) -> Result<(), ReceiveError> {
+    fn write_file_chunk(&mut self, part: pb::SnapshotFile) -> Result<(), ReceiveError> {
         if part.name.is_empty() || part.name.contains(['/', '\0']) || part.name.starts_with("..") {
             return Err(ReceiveError::Malformed("file name"));
         }
@@ -212,9 +212,9 @@ impl Incoming {
     }
 
     fn sync(&mut self, file: &std::fs::File) -> Result<(), IoError> {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         let synced = file.sync_all();
-        self.syncing += begin.elapsed();
+        self.sync_time += started_at.elapsed();
         synced
     }
 
@@ -240,23 +240,23 @@ impl Incoming {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
 
     #[test]
     fn uninstalled_snapshot_is_deleted_on_drop() {
-        let real = Real::new();
+        let store = TestState::new();
         let budget = Arc::new(Budget::new(4 << 20));
-        let state = real.state.clone().unwrap();
+        let state = store.state.clone().unwrap();
         let vote = Vote::new_committed(1, 1);
         let mut outgoing = Outgoing::new(&state, Some(&vote)).unwrap();
         let mut incoming = Incoming::new(&state, budget, Snapshots::default()).unwrap();
-        while let Some(part) = outgoing.part().unwrap() {
-            incoming.part(part).unwrap();
+        while let Some(part) = outgoing.next_chunk().unwrap() {
+            incoming.write_chunk(part).unwrap();
         }
         drop(outgoing);
         let (.., received) = incoming.finish().unwrap();
-        assert_eq!(real.folders().len(), 2);
+        assert_eq!(store.state_directories().len(), 2);
         drop(received);
-        assert_eq!(real.folders().len(), 1);
+        assert_eq!(store.state_directories().len(), 1);
     }
 }

@@ -50,7 +50,7 @@ openraft::declare_raft_types!(
 );
 
 /// The openraft handle. Code outside `raft` uses [`super::engine::Engine`].
-pub(super) type Raft = openraft::Raft<Config, super::machine::Machine>;
+pub(super) type Raft = openraft::Raft<Config, super::machine::StateMachine>;
 /// Position in the log.
 pub type LogId = openraft::type_config::alias::LogIdOf<Config>;
 /// Term and member of a leader; totally ordered along the log.

@@ -36,7 +36,7 @@ use crate::{
     address::{EndpointUrl, UrlError},
     error::Error,
     kv::{Kv, Leadership},
-    limits::CLIENT_ANSWER_BYTES_MAX,
+    limits::CLIENT_RESPONSE_BYTES_MAX,
     socket::BindError,
     tls::{ClientFiles, Connector, TlsError},
 };
@@ -128,11 +128,11 @@ fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError>
 }
 
 fn kv(turn: ActiveMember) -> KvClient<tonic::transport::Channel> {
-    KvClient::new(turn.calls).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX)
+    KvClient::new(turn.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
 fn lease(turn: ActiveMember) -> LeaseClient<tonic::transport::Channel> {
-    LeaseClient::new(turn.calls).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX)
+    LeaseClient::new(turn.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
 #[async_trait]

@@ -54,7 +54,7 @@ impl Relay {
     ) -> Result<Self, RemoteError> {
         let config = identity.map(tls::server_tls).transpose()?;
         let listener =
-            Bound::to(address).await?.listen().map_err(crate::socket::BindError::from)?;
+            Bound::bind(address).await?.listen().map_err(crate::socket::BindError::from)?;
         Ok(Self { remote, listener, config })
     }
 

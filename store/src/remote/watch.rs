@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{
     error::Error,
-    limits::{CLIENT_ANSWER_BYTES_MAX, WATCH_QUEUE_MAX},
+    limits::{CLIENT_RESPONSE_BYTES_MAX, WATCH_QUEUE_MAX},
 };
 
 /// A watch stream whose create response has been received.
@@ -55,7 +55,7 @@ async fn begin(
     let ended = || Status::from(Error::Stopped);
     requests.send(create).await.map_err(|_| ended())?;
     let mut client =
-        WatchClient::new(turn.watches.clone()).max_decoding_message_size(CLIENT_ANSWER_BYTES_MAX);
+        WatchClient::new(turn.watches.clone()).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX);
     let stream = Request::from_parts(metadata, extensions, ReceiverStream::new(receiver));
     let mut answers = client.watch(stream).await?.into_inner();
     let first = answers.message().await?.ok_or_else(ended)?;

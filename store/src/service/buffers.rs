@@ -9,22 +9,22 @@ use super::core::Core;
 /// Interval between checks of the write buffers.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// Buffered bytes that an idle member may keep.
-const RESTING_BYTES: usize = 4 << 20;
+const IDLE_BYTES_MAX: usize = 4 << 20;
 /// A member is idle if its buffered bytes change by less than this between two checks.
-const RESTING_GROWTH_BYTES: usize = 1 << 20;
+const IDLE_GROWTH_BYTES: usize = 1 << 20;
 
 /// Flushes the write buffers once the load has ended, to release their memory.
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut before = 0;
+    let mut previous_bytes = 0;
     loop {
         tokio::select! {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,
         }
-        let now = core.state.buffered_bytes();
-        if is_load_over(before, now) {
+        let current_bytes = core.state.buffered_bytes();
+        if is_load_over(previous_bytes, current_bytes) {
             let database = core.state.database();
             match crate::blocking::run(move || database.flush()).await {
                 Ok(Err(error)) => {
@@ -33,12 +33,12 @@ pub async fn run(core: Arc<Core>) {
                 flushed => drop(flushed),
             }
         }
-        before = now;
+        previous_bytes = current_bytes;
     }
 }
 
-fn is_load_over(before: usize, now: usize) -> bool {
-    now > RESTING_BYTES && now.abs_diff(before) < RESTING_GROWTH_BYTES
+fn is_load_over(previous_bytes: usize, current_bytes: usize) -> bool {
+    current_bytes > IDLE_BYTES_MAX && current_bytes.abs_diff(previous_bytes) < IDLE_GROWTH_BYTES
 }
 
 #[cfg(test)]

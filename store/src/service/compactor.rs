@@ -16,25 +16,25 @@ use crate::auth::Caller;
 /// Check interval in revision mode, as in etcd.
 const REVISION_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Number of revision samples per retention period.
-const NOTES: u32 = 10;
+const SAMPLES_PER_PERIOD: u32 = 10;
 
 /// Timestamped revision samples.
 #[derive(Debug, Default)]
-struct Notes {
-    seen: VecDeque<(Instant, i64)>,
+struct Samples {
+    revisions: VecDeque<(Instant, i64)>,
 }
 
-impl Notes {
+impl Samples {
     /// Records the current revision and removes the samples that are at least `period` old. Returns
     /// the revision of the newest removed sample.
-    fn note(&mut self, now: Instant, revision: i64, period: Duration) -> Option<i64> {
-        self.seen.push_back((now, revision));
+    fn record(&mut self, now: Instant, revision: i64, period: Duration) -> Option<i64> {
+        self.revisions.push_back((now, revision));
         let mut old = None;
-        while let Some((then, seen)) = self.seen.front()
-            && now.saturating_duration_since(*then) >= period
+        while let Some((sampled_at, sampled)) = self.revisions.front()
+            && now.saturating_duration_since(*sampled_at) >= period
         {
-            old = Some(*seen);
-            self.seen.pop_front();
+            old = Some(*sampled);
+            self.revisions.pop_front();
         }
         old
     }
@@ -44,9 +44,9 @@ impl Notes {
 fn interval(mode: AutoCompaction) -> Duration {
     match mode {
         // As in etcd, the period is capped at one hour when computing the check interval.
-        AutoCompaction::Periodic(period) => {
-            (period.min(Duration::from_secs(3600)) / NOTES).max(Duration::from_millis(10))
-        }
+        AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600))
+            / SAMPLES_PER_PERIOD)
+            .max(Duration::from_millis(10)),
         AutoCompaction::Revision(_) => REVISION_INTERVAL,
     }
 }
@@ -55,25 +55,26 @@ fn interval(mode: AutoCompaction) -> Duration {
 pub async fn run(core: Arc<Core>, mode: AutoCompaction) {
     let mut interval = tokio::time::interval(interval(mode));
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut notes = Notes::default();
+    let mut samples = Samples::default();
     loop {
         tokio::select! {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,
         }
         let current = core.state.current_revision();
-        let upto = match mode {
-            AutoCompaction::Periodic(period) => notes.note(Instant::now(), current, period),
+        let target = match mode {
+            AutoCompaction::Periodic(period) => samples.record(Instant::now(), current, period),
             AutoCompaction::Revision(keep) => current.checked_sub(keep),
         };
-        let Some(revision) = upto.filter(|upto| core.leads() && *upto > core.state.compacted())
+        let Some(revision) =
+            target.filter(|target| core.is_leader() && *target > core.state.compacted())
         else {
             continue;
         };
         let operation = Operation::Compact(pb::CompactionRequest { revision, physical: false });
         match propose::submit(&core, &Caller::Trusted, operation)
             .await
-            .and_then(|decided| decided.result.map(drop))
+            .and_then(|applied| applied.result.map(drop))
         {
             Ok(()) => tracing::info!(revision, "completed auto compaction"),
             Err(error) => tracing::warn!(%error, revision, "failed auto compaction"),
@@ -87,11 +88,11 @@ mod tests {
 
     #[test]
     fn revisions_older_than_the_period_are_selected() {
-        let mut notes = Notes::default();
-        let begin = Instant::now();
+        let mut samples = Samples::default();
+        let started_at = Instant::now();
         let period = Duration::from_secs(100);
         let mut at = |second: u64, revision| {
-            notes.note(begin + Duration::from_secs(second), revision, period)
+            samples.record(started_at + Duration::from_secs(second), revision, period)
         };
         assert_eq!(at(0, 10), None);
         assert_eq!(at(50, 20), None);

@@ -9,20 +9,20 @@ const WORKER_THREADS: usize = 1;
 
 /// The Raft runtime. If it is dropped without a call to `take`, it shuts down in the background,
 /// because tokio does not allow a blocking shutdown on another runtime's thread.
-pub(super) struct Consensus {
+pub(super) struct ConsensusRuntime {
     runtime: Mutex<Option<Runtime>>,
     handle: Handle,
 }
 
-impl Consensus {
+impl ConsensusRuntime {
     /// Starts a dedicated runtime.
     pub(super) fn start() -> std::io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(WORKER_THREADS)
             .max_blocking_threads(8)
             .thread_name("kontiki-raft")
-            .on_thread_start(crate::scheduling::reconsider)
-            .on_thread_park(crate::scheduling::reconsider)
+            .on_thread_start(crate::scheduling::update_policy)
+            .on_thread_park(crate::scheduling::update_policy)
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
@@ -30,7 +30,7 @@ impl Consensus {
     }
 
     /// Uses the caller's runtime, which the caller shuts down.
-    pub(super) fn of_caller() -> Self {
+    pub(super) fn from_current() -> Self {
         Self { runtime: Mutex::new(None), handle: Handle::current() }
     }
 
@@ -45,7 +45,7 @@ impl Consensus {
     }
 }
 
-impl Drop for Consensus {
+impl Drop for ConsensusRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.get_mut().take() {
             runtime.shutdown_background();

@@ -14,7 +14,7 @@ use super::leader_contact::LeaderContact;
 use super::lessor::Lessor;
 use super::membership::Reachable;
 use super::options::Options;
-use super::reachability::Callers;
+use super::reachability::InboundContacts;
 use super::waiters::Waiters;
 use crate::auth::Caller;
 use crate::error::Error;
@@ -22,12 +22,12 @@ use crate::fail_points::{self, FailPoint};
 use crate::kv::Leadership;
 use crate::metrics::Metrics;
 use crate::raft::engine::Engine;
-use crate::raft::framed::unary::{Answer, Question, Unanswered};
+use crate::raft::framed::unary::{Answer, Question, RequestError};
 use crate::raft::log::LogStore;
 use crate::raft::network::Network;
-use crate::raft::traffic::Line;
+use crate::raft::traffic::CountingChannel;
 use crate::raft::types::{LeaderId, StoredMembership};
-use crate::state::compact::Pace;
+use crate::state::compact::Throttle;
 use crate::state::store::State;
 
 /// The reply channel of a reader that waits for leadership confirmation. It carries the read index.
@@ -61,7 +61,7 @@ pub struct Core {
     /// Serializes membership changes, from validation to the last step.
     pub changing: tokio::sync::Mutex<()>,
     /// The members that have dialed this member since it became the leader.
-    pub callers: Callers,
+    pub callers: InboundContacts,
     /// The time of the last contact with the leader.
     pub heard: LeaderContact,
     /// The current leader and its term according to Raft. Requests are forwarded to it.
@@ -87,9 +87,9 @@ pub struct Core {
 
 impl Core {
     /// The batch size and pause for physical compaction.
-    pub fn cleaning_pace(&self) -> Pace {
+    pub fn compaction_throttle(&self) -> Throttle {
         let (step, pause) = self.options.compaction_steps;
-        Pace { step, pause, stop: self.stop.clone() }
+        Throttle { step, pause, stop: self.stop.clone() }
     }
 
     /// The Raft engine. Fails with `Error::Stopped` if Raft has not started.
@@ -98,11 +98,11 @@ impl Core {
     }
 
     /// Updates the committed and applied index gauges.
-    pub fn note_progress(&self) {
+    pub fn update_progress_metrics(&self) {
         let Ok(raft) = self.raft() else { return };
-        let now = raft.indexes();
-        self.metrics.proposals_committed.set(now.committed.cast_signed());
-        self.metrics.proposals_applied.set(now.applied.cast_signed());
+        let indexes = raft.indexes();
+        self.metrics.proposals_committed.set(indexes.committed.cast_signed());
+        self.metrics.proposals_applied.set(indexes.applied.cast_signed());
     }
 
     /// The current leader, if known.
@@ -113,13 +113,13 @@ impl Core {
 
     /// Whether this member is the leader.
     #[must_use]
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.leader().is_some_and(|leader| leader.node_id == self.member_id)
     }
 
     /// Whether this member is the only voter.
     #[must_use]
-    pub fn is_alone(&self) -> bool {
+    pub fn is_only_voter(&self) -> bool {
         self.membership()
             .is_ok_and(|membership| membership.membership().voter_ids().eq([self.member_id]))
     }
@@ -130,48 +130,56 @@ impl Core {
     }
 
     /// The shared gRPC client for a leader.
-    pub fn peer(&self, leader: LeaderId) -> Result<PeerClient<Line>, Error> {
-        self.peer_of(leader.node_id)
+    pub fn leader_client(&self, leader: LeaderId) -> Result<PeerClient<CountingChannel>, Error> {
+        self.peer_client(leader.node_id)
     }
 
     /// Sends a unary request to a leader over the framed protocol.
-    pub async fn ask(&self, leader: LeaderId, question: Question) -> Result<Answer, Unanswered> {
-        self.ask_member(leader.node_id, question).await
+    pub async fn send_to_leader(
+        &self,
+        leader: LeaderId,
+        request: Question,
+    ) -> Result<Answer, RequestError> {
+        self.send_to_member(leader.node_id, request).await
     }
 
     /// Sends a unary request to any member over the framed protocol.
-    pub async fn ask_member(&self, member: u64, question: Question) -> Result<Answer, Unanswered> {
-        self.network.ask(member, &self.url_of(member)?, question).await
+    pub async fn send_to_member(
+        &self,
+        member: u64,
+        request: Question,
+    ) -> Result<Answer, RequestError> {
+        self.network.send(member, &self.url_of(member)?, request).await
     }
 
-    /// Like `ask`, but never uses a reverse connection.
-    pub async fn ask_by_call(
+    /// Like `send_to_leader`, but never uses a reverse connection.
+    pub async fn send_direct(
         &self,
         leader: LeaderId,
-        question: Question,
-    ) -> Result<Answer, Unanswered> {
-        self.network.ask_by_call(leader.node_id, &self.url_of(leader.node_id)?, question).await
+        request: Question,
+    ) -> Result<Answer, RequestError> {
+        self.network.send_direct(leader.node_id, &self.url_of(leader.node_id)?, request).await
     }
 
-    fn url_of(&self, member: u64) -> Result<String, Unanswered> {
+    fn url_of(&self, member: u64) -> Result<String, RequestError> {
         let membership = self.membership();
         let url = membership
             .as_ref()
             .ok()
-            .and_then(|known| Some(known.membership().get_node(&member)?.url().to_owned()));
+            .and_then(|stored| Some(stored.membership().get_node(&member)?.url().to_owned()));
         // A member that has just joined receives the leader's ID before its URL.
-        url.ok_or_else(|| Unanswered::Unasked(std::io::ErrorKind::NotFound.into()))
+        url.ok_or_else(|| RequestError::Unasked(std::io::ErrorKind::NotFound.into()))
     }
 
     /// The shared gRPC client for a member.
-    pub fn peer_of(&self, member: u64) -> Result<PeerClient<Line>, Error> {
+    pub fn peer_client(&self, member: u64) -> Result<PeerClient<CountingChannel>, Error> {
         let membership = self.membership()?;
         let url = membership.membership().get_node(&member).ok_or(Error::MemberNotFound)?.url();
-        Ok(self.peer_at(member, url))
+        Ok(self.peer_client_at(member, url))
     }
 
-    /// Like `peer_of`, for a member whose URL is already known.
-    pub fn peer_at(&self, member: u64, url: &str) -> PeerClient<Line> {
+    /// Like `peer_client`, for a member whose URL is already known.
+    pub fn peer_client_at(&self, member: u64, url: &str) -> PeerClient<CountingChannel> {
         // Lazy channels spawn their tasks on the runtime in which they are created.
         let _entered = self.runtime.enter();
         self.network.shared_client(member, url)
@@ -179,15 +187,15 @@ impl Core {
 
     /// Proposes a batch, provided that this member is still `leader`. `Ok(false)` means that the
     /// batch is definitely not in the log; after an error, the outcome is unknown.
-    pub async fn propose_here(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
-        fail_points::pass(FailPoint::BeforeLeaderSend).await;
+    pub async fn propose_locally(&self, leader: LeaderId, batch: Bytes) -> Result<bool, Error> {
+        fail_points::evaluate_async(FailPoint::BeforeLeaderSend).await;
         self.raft()?.propose(leader, batch).await
     }
 
     /// Confirms this member's leadership with a quorum and returns the read index. Concurrent
     /// callers share one round.
     pub async fn confirm_as_leader(&self) -> Result<u64, Error> {
-        if !self.leads() {
+        if !self.is_leader() {
             return Err(Error::NotLeader);
         }
         let (sender, receiver) = oneshot::channel();
@@ -209,16 +217,20 @@ impl Core {
             let index = self.confirm_as_leader().await?;
             self.wait_applied(index).await?;
         }
-        fail_points::pass(FailPoint::BeforeLeaseRenewed).await;
+        fail_points::evaluate_async(FailPoint::BeforeLeaseRenewed).await;
         let Some(lease) = self.state.lease_terms(request.id) else {
             return Ok(Default::default());
         };
-        let left = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
+        let remaining_ttl = if lease.remaining > 0 { lease.remaining } else { lease.ttl };
         // Fails for an expired lease. The caller retries until the lease is revoked or the leader
         // changes.
         let remaining = self
             .lessor
-            .time(leader, ((request.id, lease.granted), lease.ttl, left), request.renew)
+            .remaining_ttl(
+                leader,
+                ((request.id, lease.granted), lease.ttl, remaining_ttl),
+                request.renew,
+            )
             .ok_or(Error::LeaseNotFound)?;
         // Confirm leadership: a newer leader would not have this renewal and would expire the lease
         // by its own deadline. The revocation may also be committed already.
@@ -229,20 +241,23 @@ impl Core {
             return Err(Error::NotLeader);
         }
         self.wait_applied(index).await?;
-        self.stop.run_until_cancelled(self.lessor.noted(lease.ttl)).await.ok_or(Error::Stopped)?;
+        self.stop
+            .run_until_cancelled(self.lessor.wait_for_checkpoint(lease.ttl))
+            .await
+            .ok_or(Error::Stopped)?;
         let Some(lease) = self.state.lease_terms(request.id) else {
             return Ok(Default::default());
         };
         if request.renew && lease.remaining > 0 {
             // Clear the checkpoint, or the next leader would expire the lease too early.
-            let noted = wire_pb::lease_checkpoint::Remaining {
+            let checkpoint = wire_pb::lease_checkpoint::Remaining {
                 id: request.id,
                 seconds: 0,
                 granted: lease.granted,
             };
             let operation =
                 wire_pb::proposal::Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint {
-                    leases: vec![noted],
+                    leases: vec![checkpoint],
                 });
             super::propose::submit(self, &Caller::Trusted, operation).await?;
         }
@@ -257,9 +272,9 @@ impl Core {
     pub async fn wait_applied(&self, index: u64) -> Result<Instant, Error> {
         let mut applied = self.state.applied_index();
         let waiting = applied.wait_for(|applied| *applied >= index);
-        let begin = Instant::now();
-        match tokio::time::timeout_at(begin + crate::limits::PROPOSAL_TIMEOUT, waiting).await {
-            Ok(Ok(_)) => Ok(begin),
+        let started_at = Instant::now();
+        match tokio::time::timeout_at(started_at + crate::limits::PROPOSAL_TIMEOUT, waiting).await {
+            Ok(Ok(_)) => Ok(started_at),
             Ok(Err(_)) => Err(Error::Stopped),
             Err(_) => Err(Error::TimeoutWaitAppliedIndex),
         }

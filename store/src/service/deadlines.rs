@@ -29,36 +29,36 @@ pub type Lease = (Grant, i64, i64);
 /// The expiry time of each lease.
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    ends: BTreeMap<Grant, Instant>,
+    expiries: BTreeMap<Grant, Instant>,
     /// The leader and term that the deadlines belong to.
-    under: Option<LeaderId>,
+    leader: Option<LeaderId>,
     /// The time of the last expiry scan.
     last_scan: Option<Instant>,
 }
 
 impl Deadlines {
     /// Discards the deadlines of an earlier leader. Returns whether `leader` is new.
-    pub fn begin(&mut self, leader: LeaderId) -> bool {
-        let is_new = self.under.is_none_or(|known| known < leader);
+    pub fn set_leader(&mut self, leader: LeaderId) -> bool {
+        let is_new = self.leader.is_none_or(|previous| previous < leader);
         if is_new {
-            *self = Self { under: Some(leader), ..Self::default() };
+            *self = Self { leader: Some(leader), ..Self::default() };
         }
         is_new
     }
 
     /// Returns a lease's deadline, after renewing it if `renew` is set. Renewing an expired lease
     /// returns `None`, because its revocation may already have been proposed.
-    pub fn end(
+    pub fn deadline(
         &mut self,
         leader: LeaderId,
-        (lease, ttl, left): Lease,
+        (lease, ttl, remaining_ttl): Lease,
         renew: bool,
         now: Instant,
     ) -> Option<Instant> {
         // Register the leader now, or its first expiry scan would discard earlier renewals.
-        self.begin(leader);
+        self.set_leader(leader);
         self.extend_after_stall(now);
-        let deadline = self.ends.entry(lease).or_insert(now + seconds(left));
+        let deadline = self.expiries.entry(lease).or_insert(now + seconds(remaining_ttl));
         if renew {
             if *deadline <= now {
                 return None;
@@ -70,13 +70,17 @@ impl Deadlines {
 
     /// Syncs the deadlines with the existing leases and returns the expired ones.
     pub fn expired(&mut self, leases: &[Lease], now: Instant) -> Vec<Grant> {
-        let known: BTreeSet<Grant> = leases.iter().map(|(lease, ..)| *lease).collect();
-        self.ends.retain(|lease, _| known.contains(lease));
-        for (lease, _, left) in leases {
-            let left = if fault::makes(InjectedBug::EarlyExpiry) { left / 2 } else { *left };
-            self.ends.entry(*lease).or_insert_with(|| now + seconds(left));
+        let existing: BTreeSet<Grant> = leases.iter().map(|(lease, ..)| *lease).collect();
+        self.expiries.retain(|lease, _| existing.contains(lease));
+        for (lease, _, remaining_ttl) in leases {
+            let remaining_ttl = if fault::is_injected(InjectedBug::EarlyExpiry) {
+                remaining_ttl / 2
+            } else {
+                *remaining_ttl
+            };
+            self.expiries.entry(*lease).or_insert_with(|| now + seconds(remaining_ttl));
         }
-        self.ends
+        self.expiries
             .iter()
             .filter(|(_, deadline)| **deadline <= now)
             .map(|(lease, _)| *lease)
@@ -86,7 +90,7 @@ impl Deadlines {
 
     /// Records one of the leader's frequent expiry scans. Without a quorum no holder can renew, so
     /// the deadlines are extended.
-    pub fn look(&mut self, has_quorum: bool, now: Instant) {
+    pub fn record_scan(&mut self, has_quorum: bool, now: Instant) {
         self.extend_after_stall(now);
         self.last_scan = Some(now);
         if !has_quorum {
@@ -97,19 +101,19 @@ impl Deadlines {
     /// Extends the deadlines after a long gap between scans: the leader was stalled and could not
     /// receive renewals either.
     fn extend_after_stall(&mut self, now: Instant) {
-        if let Some(looked) =
-            self.last_scan.filter(|looked| now - *looked > seconds(LEASE_TTL_SECONDS_MIN))
+        if let Some(last_scan) =
+            self.last_scan.filter(|last_scan| now - *last_scan > seconds(LEASE_TTL_SECONDS_MIN))
         {
-            self.extend(looked, now);
+            self.extend(last_scan, now);
             self.last_scan = Some(now);
         }
     }
 
-    /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `then` stay
-    /// expired, because their revocation may already have been proposed.
-    fn extend(&mut self, then: Instant, now: Instant) {
+    /// Gives each lease at least the minimum TTL from `now`. Leases that had expired by `cutoff`
+    /// stay expired, because their revocation may already have been proposed.
+    fn extend(&mut self, cutoff: Instant, now: Instant) {
         let earliest = now + seconds(LEASE_TTL_SECONDS_MIN);
-        for deadline in self.ends.values_mut().filter(|deadline| **deadline > then) {
+        for deadline in self.expiries.values_mut().filter(|deadline| **deadline > cutoff) {
             *deadline = earliest.max(*deadline);
         }
     }
@@ -117,18 +121,21 @@ impl Deadlines {
     /// Builds batches of checkpoints for the next leader, covering the long leases whose remaining
     /// TTL has decreased.
     pub fn checkpoints(&self, leases: &[Lease], now: Instant) -> Vec<LeaseCheckpoint> {
-        let note = |(lease, ttl, noted): &Lease| {
-            let deadline = *self.ends.get(lease)?;
+        let checkpoint = |(lease, ttl, checkpointed): &Lease| {
+            let deadline = *self.expiries.get(lease)?;
             // Round up, so that the lease never expires early.
             let seconds = seconds_until(deadline, now).saturating_add(1).min(*ttl);
-            (is_long(*ttl) && seconds < *noted && deadline > now).then_some(Remaining {
+            (is_long(*ttl) && seconds < *checkpointed && deadline > now).then_some(Remaining {
                 id: lease.0,
                 seconds,
                 granted: lease.1,
             })
         };
-        let all: Vec<Remaining> = leases.iter().filter_map(note).collect();
-        all.chunks(CHECKPOINTS_MAX).map(|some| LeaseCheckpoint { leases: some.to_vec() }).collect()
+        let checkpoints: Vec<Remaining> = leases.iter().filter_map(checkpoint).collect();
+        checkpoints
+            .chunks(CHECKPOINTS_MAX)
+            .map(|chunk| LeaseCheckpoint { leases: chunk.to_vec() })
+            .collect()
     }
 }
 

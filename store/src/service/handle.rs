@@ -7,7 +7,7 @@ use kontiki_proto::etcdserverpb as pb;
 use kontiki_proto::kontiki::store::v1 as wire_pb;
 use wire_pb::proposal::Operation;
 
-use super::consensus::Consensus;
+use super::consensus::ConsensusRuntime;
 use super::core::Core;
 use super::{members, membership, propose, quota};
 use crate::auth::Caller;
@@ -17,8 +17,8 @@ use crate::limits::PROPOSAL_TIMEOUT;
 use crate::log_version::LogVersion;
 use crate::metrics::requests::Counted;
 use crate::raft::types::Peer;
-use crate::state::apply::{Decided, Outcome};
-use crate::state::compact::Pace;
+use crate::state::apply::{AppliedProposal, Outcome};
+use crate::state::compact::Throttle;
 use crate::state::store::State;
 use crate::watch::{History, Watch};
 
@@ -37,19 +37,19 @@ use crate::watch::{History, Watch};
 pub struct Handle {
     pub(crate) core: Arc<Core>,
     /// The Raft runtime, which is taken and shut down when the member stops.
-    runtime: Arc<Consensus>,
+    runtime: Arc<ConsensusRuntime>,
     /// The identity that requests are authorized as.
     pub(super) caller: Caller,
 }
 
 /// Delay before retrying a request to the leader, which may just have changed.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How long shutdown waits for the member's tasks.
-const ENDING_TIMEOUT: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether an operation is authorized by the caller's identity alone, without key permissions.
-fn is_about_the_cluster(operation: &Operation) -> bool {
+fn is_cluster_operation(operation: &Operation) -> bool {
     matches!(
         operation,
         Operation::Auth(_) | Operation::Alarm(_) | Operation::Compact(_) | Operation::LeaseGrant(_)
@@ -57,7 +57,7 @@ fn is_about_the_cluster(operation: &Operation) -> bool {
 }
 
 impl Handle {
-    pub(super) fn new(core: Arc<Core>, runtime: Consensus) -> Self {
+    pub(super) fn new(core: Arc<Core>, runtime: ConsensusRuntime) -> Self {
         Self { core, runtime: Arc::new(runtime), caller: Caller::Trusted }
     }
 
@@ -103,7 +103,7 @@ impl Handle {
     /// Stops the member and releases its ports. Its files are closed when the last handle is
     /// dropped.
     pub async fn shutdown(&self) {
-        super::membership::hand_over(&self.core).await;
+        super::membership::transfer_to_successor(&self.core).await;
         self.core.stop.cancel();
         let Some(runtime) = self.runtime.take() else {
             return;
@@ -111,15 +111,16 @@ impl Handle {
         if let Ok(raft) = self.core.raft() {
             let raft = raft.clone();
             // Raft must shut down on its own runtime.
-            let ended = runtime.spawn(async move { raft.shutdown().await });
-            if let Ok(Err(error)) = ended.await {
+            let stopped = runtime.spawn(async move { raft.shutdown().await });
+            if let Ok(Err(error)) = stopped.await {
                 tracing::warn!(%error, "consensus did not shut down cleanly");
             }
         }
-        let closing = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(ENDING_TIMEOUT));
+        let closing =
+            tokio::task::spawn_blocking(move || runtime.shutdown_timeout(SHUTDOWN_TIMEOUT));
         drop(closing.await);
         self.core.listeners.close();
-        if tokio::time::timeout(ENDING_TIMEOUT, self.core.listeners.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.listeners.wait()).await.is_err() {
             tracing::warn!("the client listeners have not closed yet");
         }
     }
@@ -149,13 +150,13 @@ impl Handle {
     }
 
     /// The first index in this member's log. A follower that needs earlier entries gets a snapshot.
-    pub fn log_begin(&self) -> Result<u64, Error> {
+    pub fn first_log_index(&self) -> Result<u64, Error> {
         Ok(self.core.raft()?.indexes().first)
     }
 
     /// Updates the metrics that are computed on demand.
     pub async fn refresh_metrics(&self) {
-        self.core.note_progress();
+        self.core.update_progress_metrics();
         // Fails only if the member is shutting down.
         drop(self.sizes().await);
     }
@@ -164,7 +165,7 @@ impl Handle {
     pub(super) async fn sizes(&self) -> Result<(i64, i64), Error> {
         let database = self.core.state.database();
         let sizes = crate::blocking::run(move || {
-            (database.disk_bytes(), database.bytes() + database.description_bytes())
+            (database.disk_bytes(), database.bytes() + database.metadata_bytes())
         });
         let (disk, used) = sizes.await.map_err(|_| Error::Stopped)?;
         // Unflushed data is stored only in the log, so the size in use can exceed the size on disk.
@@ -189,32 +190,33 @@ impl Handle {
 
     /// Physically removes compacted history to free disk space, then flushes the state.
     pub async fn defragment(&self) -> Result<(), Error> {
-        self.admin()?;
+        self.check_admin()?;
         let state = self.core.state.clone();
         let metrics = self.core.metrics.clone();
-        let cleaned = crate::blocking::run(move || {
-            let begin = Instant::now();
+        let defragmented = crate::blocking::run(move || {
+            let started_at = Instant::now();
             metrics.defragmenting.set(1);
-            fail_points::reach_locked(FailPoint::BeforeDefragment);
-            state.clean(&Pace::default());
-            let flushed = state.flush().map(drop).map_err(|error| error.to_string());
+            fail_points::evaluate_locked(FailPoint::BeforeDefragment);
+            state.compact_physically(&Throttle::default());
+            let flushed =
+                state.flush().map(drop).map_err(|error| Error::Internal(error.to_string()));
             metrics.defragmenting.set(0);
-            metrics.defragment.observe(begin.elapsed().as_secs_f64());
+            metrics.defragment.observe(started_at.elapsed().as_secs_f64());
             let failure = [FailPoint::OpenDefragmented, FailPoint::Defragment]
                 .into_iter()
-                .find_map(fail_points::failure);
-            failure.map_or(flushed, Err)
+                .find_map(fail_points::injected_error);
+            failure.map(Error::Internal).map_or(flushed, Err)
         });
-        cleaned.await.map_err(|_| Error::Stopped)?.map_err(Error::Internal)
+        defragmented.await.map_err(|_| Error::Stopped)?
     }
 
     /// The hash of all changes up to a revision, as compared by etcd's tools. It is the same on
     /// every member.
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Error> {
-        self.admin()?;
-        let begin = Instant::now();
+        self.check_admin()?;
+        let started_at = Instant::now();
         let hashed = self.read(false, move |state| state.hashes.of(state, revision)).await?;
-        self.core.metrics.hash.observe(begin.elapsed().as_secs_f64());
+        self.core.metrics.hash.observe(started_at.elapsed().as_secs_f64());
         Ok(pb::HashKvResponse {
             header: Some(self.header(self.revision())),
             hash: hashed.hash,
@@ -226,10 +228,10 @@ impl Handle {
 
     /// A hash of the data that is readable at the latest revision.
     pub async fn hash_all(&self) -> Result<pb::HashResponse, Error> {
-        self.admin()?;
-        let begin = Instant::now();
+        self.check_admin()?;
+        let started_at = Instant::now();
         let hashed = self.read(false, |state| state.hash(0)).await?;
-        self.core.metrics.hash_all.observe(begin.elapsed().as_secs_f64());
+        self.core.metrics.hash_all.observe(started_at.elapsed().as_secs_f64());
         // An empty store would hash to zero, which JSON output omits.
         Ok(pb::HashResponse {
             header: Some(self.header(hashed.revision)),
@@ -239,8 +241,8 @@ impl Handle {
 
     /// Transfers leadership to another member and waits until it is the leader.
     pub async fn move_leader(&self, target: u64) -> Result<(), Error> {
-        self.admin()?;
-        if !self.core.leads() {
+        self.check_admin()?;
+        if !self.core.is_leader() {
             return Err(Error::NotLeader);
         }
         if target == self.core.member_id {
@@ -260,12 +262,12 @@ impl Handle {
     }
 
     /// Checks that the caller may perform administrative operations.
-    pub fn admin(&self) -> Result<(), Error> {
+    pub fn check_admin(&self) -> Result<(), Error> {
         self.core.state.auth().admin(&self.caller.by_name())
     }
 
     /// Rejects anonymous callers if auth is enabled.
-    pub fn is_known(&self) -> Result<(), Error> {
+    pub fn check_authenticated(&self) -> Result<(), Error> {
         self.core.state.auth().is_known(&self.caller)
     }
 
@@ -275,10 +277,10 @@ impl Handle {
     }
 
     /// Authorizes and creates a watch that the caller drives.
-    pub(crate) fn position(&self, request: pb::WatchCreateRequest) -> Result<Watch, Error> {
-        let (key, range_end) = crate::watch::watched(&request);
+    pub(crate) fn create_watch(&self, request: pb::WatchCreateRequest) -> Result<Watch, Error> {
+        let (key, range_end) = crate::watch::watched_range(&request);
         self.may_read(&key, &range_end)?;
-        self.not_diverged()?;
+        self.check_not_diverged()?;
         Ok(Watch::new(self.core.state.clone(), &request))
     }
 
@@ -313,16 +315,16 @@ impl Handle {
         self.core.state.is_learner()
     }
 
-    pub(super) fn not_learner(&self) -> Result<(), Error> {
+    pub(super) fn check_not_learner(&self) -> Result<(), Error> {
         if self.is_learner() { Err(Error::NotSupportedForLearner) } else { Ok(()) }
     }
 
-    pub(super) fn not_corrupt(&self) -> Result<(), Error> {
-        self.not_diverged()?;
-        if self.core.state.alarmed(pb::AlarmType::Corrupt) { Err(Error::Corrupt) } else { Ok(()) }
+    pub(super) fn check_not_corrupt(&self) -> Result<(), Error> {
+        self.check_not_diverged()?;
+        if self.core.state.has_alarm(pb::AlarmType::Corrupt) { Err(Error::Corrupt) } else { Ok(()) }
     }
 
-    fn not_diverged(&self) -> Result<(), Error> {
+    fn check_not_diverged(&self) -> Result<(), Error> {
         if self.core.state.has_diverged() { Err(Error::Corrupt) } else { Ok(()) }
     }
 
@@ -373,7 +375,7 @@ impl Handle {
         now_unix_nanos: u128,
         strict: bool,
     ) -> Result<pb::Member, Error> {
-        self.admin()?;
+        self.check_admin()?;
         members::check_urls(&urls)?;
         let mut urls = urls;
         urls.sort_unstable();
@@ -394,26 +396,26 @@ impl Handle {
         &self,
         change: wire_pb::change_membership_request::Change,
     ) -> Result<(), Error> {
-        self.admin()?;
+        self.check_admin()?;
         membership::change(&self.core, change).await
     }
 
     /// Lists, raises or clears alarms.
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<Vec<pb::AlarmMember>, Error> {
         if request.action() == pb::alarm_request::AlarmAction::Get {
-            self.is_known()?;
-            let wanted = |alarm: &pb::AlarmMember| {
+            self.check_authenticated()?;
+            let is_requested = |alarm: &pb::AlarmMember| {
                 request.alarm() == pb::AlarmType::None || alarm.alarm == request.alarm
             };
             let mut alarms = crate::state::cluster::alarms(&self.core.state.alarms());
-            alarms.retain(wanted);
+            alarms.retain(is_requested);
             return Ok(alarms);
         }
         if request.action() == pb::alarm_request::AlarmAction::Activate
             && request.alarm() == pb::AlarmType::None
         {
             // An alarm without a type carries no information, so it is ignored.
-            return self.admin().map(|()| vec![]);
+            return self.check_admin().map(|()| vec![]);
         }
         match self.propose(Operation::Alarm(request)).await? {
             (Outcome::Alarms(alarms), _) => Ok(alarms),
@@ -435,13 +437,13 @@ impl Handle {
         operation: Operation,
     ) -> Result<(Outcome, pb::ResponseHeader), Error> {
         quota::check(&self.core, &operation).await?;
-        let by_name = is_about_the_cluster(&operation).then(|| self.caller.by_name());
-        let decided: Decided =
+        let by_name = is_cluster_operation(&operation).then(|| self.caller.by_name());
+        let applied: AppliedProposal =
             propose::submit(&self.core, by_name.as_ref().unwrap_or(&self.caller), operation)
                 .await?;
-        let mut header = self.core.state.header(decided.revision);
-        header.raft_term = decided.term;
-        Ok((decided.result?, header))
+        let mut header = self.core.state.header(applied.revision);
+        header.raft_term = applied.term;
+        Ok((applied.result?, header))
     }
 
     pub(super) async fn lease_time(
@@ -450,16 +452,16 @@ impl Handle {
         renew: bool,
     ) -> Result<wire_pb::LeaseTimeResponse, Error> {
         let request = wire_pb::LeaseTimeRequest { id, renew };
-        let asking = async {
+        let retrying = async {
             loop {
                 match self.lease_time_once(request).await {
-                    Ok(answer) => return answer,
-                    Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+                    Ok(response) => return response,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             }
         };
         tokio::select! {
-            answer = tokio::time::timeout(PROPOSAL_TIMEOUT, asking) => answer.map_err(|_| Error::Timeout),
+            response = tokio::time::timeout(PROPOSAL_TIMEOUT, retrying) => response.map_err(|_| Error::Timeout),
             () = self.core.stop.cancelled() => Err(Error::Stopped),
         }
     }
@@ -472,28 +474,28 @@ impl Handle {
         if leader.node_id == self.core.member_id {
             return self.core.lease_time_as_leader(request).await;
         }
-        let answer = self.core.peer(leader)?.lease_time(request).await;
-        answer
+        let response = self.core.leader_client(leader)?.lease_time(request).await;
+        response
             .map(tonic::Response::into_inner)
             .map_err(|status| Error::from_message(status.message()))
     }
 
-    /// Runs a read of the state: inline if `small`, otherwise on the blocking pool.
+    /// Runs a read of the state: inline if `is_small`, otherwise on the blocking pool.
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        small: bool,
+        is_small: bool,
         read: impl FnOnce(&State) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        fail_points::read().await;
-        if small {
+        fail_points::wait_until_unlocked().await;
+        if is_small {
             return read(&self.core.state);
         }
         let state = self.core.state.clone();
-        let open = Counted::new(&self.core.metrics.reads);
+        let in_progress = Counted::new(&self.core.metrics.reads);
         let read = move || {
-            let found = read(&state);
-            drop(open);
-            found
+            let result = read(&state);
+            drop(in_progress);
+            result
         };
         crate::blocking::run(read).await.map_err(|_| Error::Stopped)?
     }

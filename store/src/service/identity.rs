@@ -18,17 +18,25 @@ use super::options::{ClusterState, Options};
 use super::start::StartError;
 use crate::raft::types::Peer;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    Identity as Begin, begin_bootstrap as begin, finish_bootstrap as begun,
+    for_joining as of_joining, for_new_cluster as of_new, for_restart as again,
+    initial_members as first_members, is_joining as joins, mark_has_log as note_log,
+};
+
 /// The identity file's format version.
 const VERSION: u32 = 1;
 const FILE: &str = "identity";
 /// Marker file that exists until the initial membership is in the log.
-const BEGINNING: &str = "beginning";
+const BOOTSTRAP_MARKER: &str = "beginning";
 /// Marker file that exists once the member has a log, which may be on another disk.
-const LOGGING: &str = "logging";
+const LOG_MARKER: &str = "logging";
 
 /// A member's identity and its cluster's initial membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Begin {
+pub struct Identity {
     /// ID of the cluster that the member belongs to.
     pub cluster_id: u64,
     /// This member's ID.
@@ -42,7 +50,7 @@ pub struct Begin {
 /// # Errors
 /// The file is corrupt, or is missing although the member has run. Starting as a new member would
 /// reuse another member's vote, or migrate stale etcd data again.
-pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
+pub fn read(data_dir: &Path) -> Result<Option<Identity>, StartError> {
     let stored = match std::fs::read(data_dir.join(FILE)) {
         Ok(stored) => stored,
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -55,14 +63,14 @@ pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
             });
         }
     };
-    let is_whole = |identity: &wire_pb::Identity| {
-        forms(identity.cluster_id, identity.member_id).contains(&stored)
+    let is_valid = |identity: &wire_pb::Identity| {
+        encodings(identity.cluster_id, identity.member_id).contains(&stored)
     };
     let identity = wire_pb::Identity::decode(stored.as_slice())
         .ok()
-        .filter(is_whole)
+        .filter(is_valid)
         .ok_or(StartError::Identity)?;
-    Ok(Some(Begin {
+    Ok(Some(Identity {
         cluster_id: identity.cluster_id,
         member_id: identity.member_id,
         members: BTreeMap::new(),
@@ -71,42 +79,42 @@ pub fn read(data_dir: &Path) -> Result<Option<Begin>, StartError> {
 
 /// The accepted encodings of the identity file: the current format, and the legacy format without a
 /// checksum.
-fn forms(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
+fn encodings(cluster_id: u64, member_id: u64) -> [Vec<u8>; 2] {
     let bare = wire_pb::Identity { version: VERSION, cluster_id, member_id, checksum: None };
     let checksum = Some(crc32fast::hash(&bare.encode_to_vec()));
     [wire_pb::Identity { checksum, ..bare }, bare].map(|identity| identity.encode_to_vec())
 }
 
-/// Writes the identity of a member that bootstraps a cluster. Until [`begun`] is called, a restart
-/// repeats the bootstrap.
-pub fn begin(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
+/// Writes the identity of a member that bootstraps a cluster. Until [`finish_bootstrap`] is called,
+/// a restart repeats the bootstrap.
+pub fn begin_bootstrap(data_dir: &Path, identity: &Identity) -> Result<(), StartError> {
     // Persist the marker first. With only an identity, the member would wait for a cluster that is
     // never bootstrapped.
-    let noted = note(data_dir, BEGINNING);
-    noted.map_err(|source| StartError::Io {
+    let created = create_marker(data_dir, BOOTSTRAP_MARKER);
+    created.map_err(|source| StartError::Io {
         what: "cannot record that this member is bootstrapping".to_owned(),
         source,
     })?;
-    write(data_dir, begin)
+    write(data_dir, identity)
 }
 
 /// Records that the initial membership is in the log.
-pub fn begun(data_dir: &Path) {
+pub fn finish_bootstrap(data_dir: &Path) {
     // A leftover marker is harmless: repeating the bootstrap has no effect.
-    drop(std::fs::remove_file(data_dir.join(BEGINNING)));
+    drop(std::fs::remove_file(data_dir.join(BOOTSTRAP_MARKER)));
 }
 
 /// Records that the member has a log.
-pub fn note_log(data_dir: &Path) -> Result<(), StartError> {
-    let noted = note(data_dir, LOGGING);
-    noted.map_err(|source| StartError::Io {
+pub fn mark_has_log(data_dir: &Path) -> Result<(), StartError> {
+    let created = create_marker(data_dir, LOG_MARKER);
+    created.map_err(|source| StartError::Io {
         what: "cannot record that this member has a log".to_owned(),
         source,
     })
 }
 
 /// Durably creates an empty marker file.
-fn note(data_dir: &Path, name: &str) -> std::io::Result<()> {
+fn create_marker(data_dir: &Path, name: &str) -> std::io::Result<()> {
     std::fs::write(data_dir.join(name), b"")?;
     std::fs::File::open(data_dir)?.sync_all()
 }
@@ -115,27 +123,27 @@ fn note(data_dir: &Path, name: &str) -> std::io::Result<()> {
 /// acknowledged entries.
 #[must_use]
 pub fn has_had_log(data_dir: &Path) -> bool {
-    data_dir.join(LOGGING).exists()
+    data_dir.join(LOG_MARKER).exists()
 }
 
 /// The identity of a restarting member. Includes the initial members if the member stopped before
 /// writing the initial membership to its log.
 #[must_use]
-pub fn again(options: &Options, identity: Begin) -> Begin {
-    let begins = options.data_dir.join(BEGINNING).exists();
-    let first = begins.then(|| of_new(options).ok()).flatten();
-    let same = |first: &Begin| {
-        (first.cluster_id, first.member_id) == (identity.cluster_id, identity.member_id)
+pub fn for_restart(options: &Options, stored: Identity) -> Identity {
+    let is_bootstrapping = options.data_dir.join(BOOTSTRAP_MARKER).exists();
+    let initial = is_bootstrapping.then(|| for_new_cluster(options).ok()).flatten();
+    let is_same = |initial: &Identity| {
+        (initial.cluster_id, initial.member_id) == (stored.cluster_id, stored.member_id)
     };
-    first.filter(same).unwrap_or(identity)
+    initial.filter(is_same).unwrap_or(stored)
 }
 
 /// Writes the identity atomically and durably.
-pub fn write(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
-    let [identity, _] = forms(begin.cluster_id, begin.member_id);
+pub fn write(data_dir: &Path, identity: &Identity) -> Result<(), StartError> {
+    let [encoded, _] = encodings(identity.cluster_id, identity.member_id);
     let writing = || -> std::io::Result<()> {
         let temporary = data_dir.join("identity.new");
-        std::fs::write(&temporary, &identity)?;
+        std::fs::write(&temporary, &encoded)?;
         std::fs::File::open(&temporary)?.sync_all()?;
         std::fs::rename(&temporary, data_dir.join(FILE))?;
         std::fs::File::open(data_dir)?.sync_all()
@@ -148,7 +156,7 @@ pub fn write(data_dir: &Path, begin: &Begin) -> Result<(), StartError> {
 
 /// The initial members of a cluster, by ID. A repeated name gives that member several URLs.
 #[must_use]
-pub fn first_members(initial_cluster: &[(String, String)], token: &str) -> BTreeMap<u64, Peer> {
+pub fn initial_members(initial_cluster: &[(String, String)], token: &str) -> BTreeMap<u64, Peer> {
     let mut urls: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for (name, url) in initial_cluster {
         urls.entry(name).or_default().push(url.clone());
@@ -161,19 +169,19 @@ pub fn first_members(initial_cluster: &[(String, String)], token: &str) -> BTree
 }
 
 /// Derives the identity of a member of a new cluster.
-pub fn of_new(options: &Options) -> Result<Begin, StartError> {
+pub fn for_new_cluster(options: &Options) -> Result<Identity, StartError> {
     let urls: BTreeSet<&String> = options.initial_cluster.iter().map(|(_, url)| url).collect();
     if urls.len() < options.initial_cluster.len() {
-        let all: Vec<_> =
+        let entries: Vec<_> =
             options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
         return Err(StartError::Options(format!(
             "initial cluster {} has duplicate url",
-            all.join(",")
+            entries.join(",")
         )));
     }
-    let members = first_members(&options.initial_cluster, &options.initial_cluster_token);
-    let mut mine = members.iter().filter(|(_, peer)| peer.name == options.name);
-    let Some((member_id, peer)) = mine.next() else {
+    let members = initial_members(&options.initial_cluster, &options.initial_cluster_token);
+    let mut local_members = members.iter().filter(|(_, peer)| peer.name == options.name);
+    let Some((member_id, peer)) = local_members.next() else {
         let text = format!(
             "couldn't find local name {:?} in the initial cluster configuration",
             options.name
@@ -181,7 +189,7 @@ pub fn of_new(options: &Options) -> Result<Begin, StartError> {
         return Err(StartError::Options(text));
     };
     check_advertised(options, peer)?;
-    Ok(Begin {
+    Ok(Identity {
         cluster_id: cluster_id(members.keys()),
         member_id: *member_id,
         members: members.clone(),
@@ -205,11 +213,11 @@ fn check_advertised(options: &Options, peer: &Peer) -> Result<(), StartError> {
 
 /// Finds a joining member's identity by matching its peer URLs against the running cluster's
 /// members.
-pub fn of_joining(
+pub fn for_joining(
     options: &Options,
     running: &wire_pb::MembersResponse,
-) -> Result<Begin, StartError> {
-    let mut own: Vec<_> = match options.advertise_peer_urls.as_slice() {
+) -> Result<Identity, StartError> {
+    let mut local_urls: Vec<_> = match options.advertise_peer_urls.as_slice() {
         [] => options
             .initial_cluster
             .iter()
@@ -218,44 +226,45 @@ pub fn of_joining(
             .collect(),
         urls => urls.to_vec(),
     };
-    own.sort_unstable();
+    local_urls.sort_unstable();
     let sorted = |member: &wire_pb::Member| {
         let mut urls = member.peer_urls.clone();
         urls.sort_unstable();
         urls
     };
-    let listed = first_members(&options.initial_cluster, &options.initial_cluster_token).len();
-    if listed != running.members.len() {
+    let listed_count =
+        initial_members(&options.initial_cluster, &options.initial_cluster_token).len();
+    if listed_count != running.members.len() {
         return Err(StartError::Options(
             "error validating peerURLs: member count is unequal: --initial-cluster must list all \
              current members"
                 .into(),
         ));
     }
-    match running.members.iter().find(|member| sorted(member) == own) {
-        Some(member) => Ok(Begin {
+    match running.members.iter().find(|member| sorted(member) == local_urls) {
+        Some(member) => Ok(Identity {
             cluster_id: running.cluster_id,
             member_id: member.id,
             members: BTreeMap::new(),
         }),
         None => Err(StartError::Options(format!(
             "error validating peerURLs: the cluster has no member at {}: add it first",
-            own.join(",")
+            local_urls.join(",")
         ))),
     }
 }
 
 /// Whether a member that starts without data should join an existing cluster.
 #[must_use]
-pub fn joins(options: &Options) -> bool {
+pub fn is_joining(options: &Options) -> bool {
     options.initial_cluster_state == ClusterState::Existing
 }
 
-/// Computes a member ID from sorted peer URLs. `more` distinguishes members with the same URLs: it
+/// Computes a member ID from sorted peer URLs. `salt` distinguishes members with the same URLs: it
 /// is the cluster token, or the time at which the member was added.
 #[must_use]
-pub fn member_id(peer_urls: &[String], more: &str) -> u64 {
-    hash(format!("{}{more}", peer_urls.concat()).as_bytes())
+pub fn member_id(peer_urls: &[String], salt: &str) -> u64 {
+    hash(format!("{}{salt}", peer_urls.concat()).as_bytes())
 }
 
 /// Computes a cluster ID from the initial member IDs.
@@ -288,31 +297,32 @@ mod tests {
     fn member_and_cluster_ids_match_etcd() {
         let mut alone = options("default", &[("default", "http://localhost:2380")]);
         alone.initial_cluster_token = "etcd-cluster".into();
-        let begin = of_new(&alone).unwrap();
+        let identity = for_new_cluster(&alone).unwrap();
         assert_eq!(
-            (begin.member_id, begin.cluster_id),
+            (identity.member_id, identity.cluster_id),
             (0x8e9e_05c5_2164_694d, 0xcdf8_1819_4e3a_8c32)
         );
 
-        let one = of_new(&options("a", &[("a", "http://a"), ("b", "http://b")])).unwrap();
-        let other = of_new(&options("b", &[("b", "http://b"), ("a", "http://a")])).unwrap();
+        let one = for_new_cluster(&options("a", &[("a", "http://a"), ("b", "http://b")])).unwrap();
+        let other =
+            for_new_cluster(&options("b", &[("b", "http://b"), ("a", "http://a")])).unwrap();
         assert_eq!(one.cluster_id, other.cluster_id);
         assert_ne!(one.member_id, other.member_id);
         let mut token = options("a", &[("a", "http://a"), ("b", "http://b")]);
         token.initial_cluster_token = "other".into();
-        assert_ne!(of_new(&token).unwrap().cluster_id, one.cluster_id);
+        assert_ne!(for_new_cluster(&token).unwrap().cluster_id, one.cluster_id);
     }
 
     #[test]
     fn any_flipped_bit_in_identity_file_is_detected() {
         let directory = tempfile::tempdir().unwrap();
-        let begin = of_new(&options("a", &[("a", "http://a")])).unwrap();
-        let begin = Begin { members: BTreeMap::new(), ..begin };
-        write(directory.path(), &begin).unwrap();
+        let identity = for_new_cluster(&options("a", &[("a", "http://a")])).unwrap();
+        let identity = Identity { members: BTreeMap::new(), ..identity };
+        write(directory.path(), &identity).unwrap();
         let file = directory.path().join(FILE);
-        let whole = std::fs::read(&file).unwrap();
-        for bit in 0..whole.len() * 8 {
-            let mut damaged = whole.clone();
+        let intact = std::fs::read(&file).unwrap();
+        for bit in 0..intact.len() * 8 {
+            let mut damaged = intact.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
             std::fs::write(&file, damaged).unwrap();
             assert!(
@@ -320,16 +330,17 @@ mod tests {
                 "{bit}"
             );
         }
-        let of_an_earlier_build = &whole[..whole.len() - 5];
-        for stored in [&whole, of_an_earlier_build] {
+        let legacy = &intact[..intact.len() - 5];
+        for stored in [&intact, legacy] {
             std::fs::write(&file, stored).unwrap();
-            assert_eq!(read(directory.path()).unwrap().as_ref(), Some(&begin));
+            assert_eq!(read(directory.path()).unwrap().as_ref(), Some(&identity));
         }
     }
 
     #[test]
     fn two_members_cannot_have_the_same_url() {
-        let error = of_new(&options("a", &[("a", "http://a"), ("b", "http://a")])).unwrap_err();
+        let error =
+            for_new_cluster(&options("a", &[("a", "http://a"), ("b", "http://a")])).unwrap_err();
         assert!(
             error.to_string().contains("initial cluster a=http://a,b=http://a has duplicate url"),
             "{error}"
@@ -338,11 +349,11 @@ mod tests {
 
     #[test]
     fn member_must_be_listed_in_initial_cluster() {
-        assert!(of_new(&options("c", &[("a", "http://a")])).is_err());
+        assert!(for_new_cluster(&options("c", &[("a", "http://a")])).is_err());
         let mut elsewhere = options("a", &[("a", "http://a")]);
         elsewhere.advertise_peer_urls = vec!["http://b".into()];
-        assert!(of_new(&elsewhere).is_err());
-        let two = of_new(&options("a", &[("a", "http://b"), ("a", "http://a")])).unwrap();
+        assert!(for_new_cluster(&elsewhere).is_err());
+        let two = for_new_cluster(&options("a", &[("a", "http://b"), ("a", "http://a")])).unwrap();
         assert_eq!(two.members[&two.member_id].urls, ["http://a", "http://b"]);
     }
 
@@ -357,15 +368,15 @@ mod tests {
             cluster_id: 9,
             members: vec![member(1, "http://a"), member(2, "http://b")],
         };
-        let begin =
-            of_joining(&options("b", &[("a", "http://a"), ("b", "http://b")]), &running).unwrap();
-        assert_eq!(begin, Begin { cluster_id: 9, member_id: 2, members: BTreeMap::new() });
+        let identity =
+            for_joining(&options("b", &[("a", "http://a"), ("b", "http://b")]), &running).unwrap();
+        assert_eq!(identity, Identity { cluster_id: 9, member_id: 2, members: BTreeMap::new() });
         assert!(
-            of_joining(&options("c", &[("a", "http://a"), ("c", "http://c")]), &running).is_err(),
+            for_joining(&options("c", &[("a", "http://a"), ("c", "http://c")]), &running).is_err(),
             "c is not a member"
         );
         assert!(
-            of_joining(&options("b", &[("b", "http://b")]), &running).is_err(),
+            for_joining(&options("b", &[("b", "http://b")]), &running).is_err(),
             "member a is missing from the initial cluster"
         );
     }
@@ -374,9 +385,9 @@ mod tests {
     fn identity_round_trips() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read(directory.path()).unwrap(), None);
-        let begin = Begin { cluster_id: 1, member_id: 2, members: BTreeMap::new() };
-        write(directory.path(), &begin).unwrap();
-        assert_eq!(read(directory.path()).unwrap(), Some(begin));
+        let identity = Identity { cluster_id: 1, member_id: 2, members: BTreeMap::new() };
+        write(directory.path(), &identity).unwrap();
+        assert_eq!(read(directory.path()).unwrap(), Some(identity));
         std::fs::write(directory.path().join(FILE), b"\xff\xff").unwrap();
         assert!(read(directory.path()).is_err());
     }

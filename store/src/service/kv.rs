@@ -33,34 +33,35 @@ fn mismatch() -> Error {
 
 /// Authorizes before and after the read, so that a concurrently revoked permission cannot expose
 /// data written after the revocation.
-fn permitted<T>(
+fn read_authorized<T>(
     state: &State,
-    may: impl Fn(&Auth) -> Result<(), Error>,
+    authorize: impl Fn(&Auth) -> Result<(), Error>,
     read: impl FnOnce() -> Result<T, Error>,
 ) -> Result<T, Error> {
     let before = state.auth();
-    may(&before)?;
-    let found = read()?;
+    authorize(&before)?;
+    let response = read()?;
     let after = state.auth();
     if !Arc::ptr_eq(&before, &after) {
-        may(&after)?;
+        authorize(&after)?;
     }
-    Ok(found)
+    Ok(response)
 }
 
 impl Handle {
-    pub(crate) fn served(&self) -> &Served {
+    pub(crate) fn request_metrics(&self) -> &Served {
         &self.core.metrics.served
     }
 
-    /// Returns the encoded range response, preceded by `room` reserved bytes, and the time at which
-    /// a quorum confirmed the read index (`None` if no confirmation was needed).
+    /// Returns the encoded range response, preceded by `prefix_bytes` reserved bytes, and the time
+    /// at which a quorum confirmed the read index (`None` if no confirmation was needed).
     pub(crate) async fn range_encoded(
         &self,
         request: pb::RangeRequest,
-        room: usize,
+        prefix_bytes: usize,
     ) -> Result<(Encoded, Option<Instant>), Error> {
-        self.read_range(request, move |state, request| state.range_encoded(request, room)).await
+        self.read_range(request, move |state, request| state.range_encoded(request, prefix_bytes))
+            .await
     }
 
     async fn read_range<T: Send + 'static>(
@@ -69,30 +70,30 @@ impl Handle {
         read: impl FnOnce(&State, &pb::RangeRequest) -> Result<T, Error> + Send + 'static,
     ) -> Result<(T, Option<Instant>), Error> {
         check::range(&request)?;
-        self.served().ranges.inc();
+        self.request_metrics().ranges.inc();
         let mut confirmed = None;
         if !request.serializable {
-            self.not_learner()?;
+            self.check_not_learner()?;
             confirmed = read_index::wait(&self.core).await?;
         }
-        self.not_corrupt()?;
+        self.check_not_corrupt()?;
         let caller = self.caller.clone();
-        let small = State::is_small(&request);
+        let is_small = State::is_small(&request);
         let read = move |state: &State| {
-            permitted(
+            read_authorized(
                 state,
                 |auth| auth.read(&caller, &request.key, &request.range_end),
                 || read(state, &request),
             )
         };
-        Ok((self.read(small, read).await?, confirmed))
+        Ok((self.read(is_small, read).await?, confirmed))
     }
 }
 
 #[async_trait]
 impl Kv for Handle {
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.read_range(request, State::range).await.map(|(found, _)| found)
+        self.read_range(request, State::range).await.map(|(response, _)| response)
     }
 
     async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
@@ -120,15 +121,15 @@ impl Kv for Handle {
 
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         check::txn(&request, self.core.options.txn_operations_max)?;
-        self.served().transactions.inc();
+        self.request_metrics().transactions.inc();
         if check::is_read_only(&request) {
             if !check::is_serializable(&request) {
                 read_index::wait(&self.core).await?;
             }
-            self.not_corrupt()?;
+            self.check_not_corrupt()?;
             let caller = self.caller.clone();
             let read = move |state: &State| {
-                permitted(
+                read_authorized(
                     state,
                     |auth| auth.txn(&caller, &request),
                     || state.read_only_txn(&request),
@@ -149,13 +150,13 @@ impl Kv for Handle {
             return self.txn(request).await;
         }
         check::txn(&request, self.core.options.txn_operations_max)?;
-        self.served().transactions.inc();
-        let decided = propose::submit_over_quota(&self.core, Operation::Txn(request)).await?;
+        self.request_metrics().transactions.inc();
+        let applied = propose::submit_over_quota(&self.core, Operation::Txn(request)).await?;
         let header = pb::ResponseHeader {
-            raft_term: decided.term,
-            ..self.core.state.header(decided.revision)
+            raft_term: applied.term,
+            ..self.core.state.header(applied.revision)
         };
-        match decided.result? {
+        match applied.result? {
             Outcome::Txn(response) => Ok(pb::TxnResponse { header: Some(header), ..response }),
             _ => Err(mismatch()),
         }
@@ -169,8 +170,8 @@ impl Kv for Handle {
         let (_, header) = self.propose(Operation::Compact(request)).await?;
         if physical {
             let state = self.core.state.clone();
-            let pace = self.core.cleaning_pace();
-            drop(crate::blocking::run(move || state.clean_all(&pace)).await);
+            let throttle = self.core.compaction_throttle();
+            drop(crate::blocking::run(move || state.finish_compaction(&throttle)).await);
         }
         Ok(pb::CompactionResponse { header: Some(header) })
     }
@@ -179,7 +180,7 @@ impl Kv for Handle {
         &self,
         request: pb::WatchCreateRequest,
     ) -> Result<mpsc::Receiver<pb::WatchResponse>, Error> {
-        Ok(crate::watch::start(self.position(request)?))
+        Ok(crate::watch::start(self.create_watch(request)?))
     }
 
     async fn lease_grant(
@@ -190,7 +191,7 @@ impl Kv for Handle {
         let id = if request.id == 0 { rand::random_range(1..i64::MAX) } else { request.id };
         match self.propose(Operation::LeaseGrant(pb::LeaseGrantRequest { id, ..request })).await? {
             (Outcome::LeaseGrant(ttl), header) => {
-                self.served().leases_granted.inc();
+                self.request_metrics().leases_granted.inc();
                 self.core.metrics.lease_ttl.observe(Duration::from_secs(ttl.unsigned_abs()));
                 Ok(pb::LeaseGrantResponse { header: Some(header), id, ttl, error: String::new() })
             }
@@ -205,14 +206,14 @@ impl Kv for Handle {
         let (_, header) = self
             .propose(Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: request.id, granted: 0 }))
             .await?;
-        self.served().leases_revoked.inc();
+        self.request_metrics().leases_revoked.inc();
         Ok(pb::LeaseRevokeResponse { header: Some(header) })
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
         self.may_renew_lease(id)?;
         let time = self.lease_time(id, true).await?;
-        self.served().leases_renewed.inc_by(u64::from(time.found));
+        self.request_metrics().leases_renewed.inc_by(u64::from(time.found));
         let header = self.core.state.header(self.revision());
         // As in etcd, a missing lease returns a TTL of 0 rather than an error.
         Ok(pb::LeaseKeepAliveResponse { header: Some(header), id, ttl: time.granted_seconds })
@@ -223,7 +224,7 @@ impl Kv for Handle {
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         let time = self.lease_time(request.id, false).await?;
-        self.is_known()?;
+        self.check_authenticated()?;
         let header = Some(self.core.state.header(self.revision()));
         let id = request.id;
         if !time.found {
@@ -271,10 +272,10 @@ impl Kv for Handle {
 
     async fn status(&self) -> Result<pb::StatusResponse, Error> {
         let Indexes { last, applied, .. } = self.core.raft()?.indexes();
-        let seen = *self.core.leadership.borrow();
+        let leadership = *self.core.leadership.borrow();
         let (size, used) = self.sizes().await?;
         let mut errors =
-            if seen.leader_id.is_none() { vec![Error::NoLeader.to_string()] } else { vec![] };
+            if leadership.leader_id.is_none() { vec![Error::NoLeader.to_string()] } else { vec![] };
         errors.extend(
             crate::state::cluster::alarms(&self.core.state.alarms()).iter().map(alarm_text),
         );
@@ -282,9 +283,9 @@ impl Kv for Handle {
             header: Some(self.core.state.header(self.revision())),
             version: crate::ETCD_VERSION.to_owned(),
             db_size: size,
-            leader: seen.leader_id.unwrap_or(0),
+            leader: leadership.leader_id.unwrap_or(0),
             raft_index: last,
-            raft_term: seen.term,
+            raft_term: leadership.term,
             raft_applied_index: applied,
             errors,
             db_size_in_use: used,
@@ -312,12 +313,12 @@ mod tests {
 
     use super::*;
     use crate::auth::ROOT;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
 
     #[test]
     fn permission_revoked_during_read_denies_the_read() {
-        let mut real = Real::new();
-        let state = real.state.clone().unwrap();
+        let mut store = TestState::new();
+        let state = store.state.clone().unwrap();
         let change = |change| Operation::Auth(wire_pb::AuthChange { change: Some(change) });
         let user = |name: &str| {
             change(Change::UserAdd(pb::AuthUserAddRequest {
@@ -325,7 +326,7 @@ mod tests {
                 ..Default::default()
             }))
         };
-        let give = |user: &str, role: &str| {
+        let grant = |user: &str, role: &str| {
             change(Change::UserGrantRole(pb::AuthUserGrantRoleRequest {
                 user: user.into(),
                 role: role.into(),
@@ -338,24 +339,27 @@ mod tests {
         let role = change(Change::RoleAdd(role));
         let permission = change(Change::RoleGrant(permission));
         let enable = change(Change::Enable(pb::AuthEnableRequest {}));
-        let made = real.apply(&[
+        let results = store.apply(&[
             user(ROOT),
             user("u"),
             role,
             permission,
-            give(ROOT, ROOT),
-            give("u", "reader"),
+            grant(ROOT, ROOT),
+            grant("u", "reader"),
             enable,
         ]);
-        assert!(made.iter().all(Result::is_ok), "{made:?}");
+        assert!(results.iter().all(Result::is_ok), "{results:?}");
         let caller = Caller::User { name: "u".into(), revision: None };
-        let may = |auth: &Auth| auth.read(&caller, &"k".into(), &"".into());
-        assert_eq!(permitted(&state, may, || Ok(())), Ok(()));
+        let authorize = |auth: &Auth| auth.read(&caller, &"k".into(), &"".into());
+        assert_eq!(read_authorized(&state, authorize, || Ok(())), Ok(()));
         let revoke = pb::AuthUserRevokeRoleRequest { name: "u".into(), role: "reader".into() };
-        let take = || {
-            assert_eq!(real.apply(&[change(Change::UserRevokeRole(revoke))]).len(), 1);
+        let revoke_during_read = || {
+            assert_eq!(store.apply(&[change(Change::UserRevokeRole(revoke))]).len(), 1);
             Ok(())
         };
-        assert_eq!(permitted(&state, may, take), Err(Error::PermissionDenied));
+        assert_eq!(
+            read_authorized(&state, authorize, revoke_during_read),
+            Err(Error::PermissionDenied)
+        );
     }
 }

@@ -16,37 +16,44 @@ use tokio::time::Instant;
 #[doc(hidden)]
 pub use self::LeaderContact as Heard;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{active_leader as known, contact_timeout as patience};
+
 /// The time of this member's last contact with its leader.
 #[derive(Debug, Default)]
 pub struct LeaderContact(Mutex<Option<Instant>>);
 
 impl LeaderContact {
     /// Records an accepted message from a leader that is in contact with a quorum.
-    pub fn note(&self) {
+    pub fn record(&self) {
         *self.0.lock() = Some(Instant::now());
     }
 
     /// Time since the last contact, if there was one.
-    pub fn silence(&self) -> Option<Duration> {
+    pub fn elapsed(&self) -> Option<Duration> {
         self.0.lock().map(|last| last.elapsed())
     }
 }
 
 /// The leader contact timeout: one leader lease plus the maximum election timeout.
-pub fn patience(election: (Duration, Duration)) -> Duration {
+pub fn contact_timeout(election: (Duration, Duration)) -> Duration {
     election.1 * 2
 }
 
-/// Returns the leader to report to clients. `since` is the time since this leader was first
-/// observed. `silence` is the time since the last contact with it, or with a quorum if this member
-/// is the leader.
-pub fn known(
+/// Returns the leader to report to clients. `since_observed` is the time since this leader was
+/// first observed. `since_contact` is the time since the last contact with it, or with a quorum if
+/// this member is the leader.
+pub fn active_leader(
     leader: Option<u64>,
-    since: Duration,
-    silence: Option<Duration>,
-    patience: Duration,
+    since_observed: Duration,
+    since_contact: Option<Duration>,
+    timeout: Duration,
 ) -> Option<u64> {
-    leader.filter(|_| silence.map_or(since, |silence| silence.min(since)) <= patience)
+    leader.filter(|_| {
+        since_contact.map_or(since_observed, |since_contact| since_contact.min(since_observed))
+            <= timeout
+    })
 }
 
 #[cfg(test)]
@@ -56,18 +63,23 @@ mod tests {
     #[test]
     fn leader_is_not_reported_after_contact_timeout() {
         let milliseconds = Duration::from_millis;
-        let timeout = patience((milliseconds(150), milliseconds(300)));
-        let known = |since: u64, silence: Option<u64>| {
-            known(Some(7), milliseconds(since), silence.map(milliseconds), timeout)
+        let timeout = contact_timeout((milliseconds(150), milliseconds(300)));
+        let reported = |since_observed: u64, since_contact: Option<u64>| {
+            active_leader(
+                Some(7),
+                milliseconds(since_observed),
+                since_contact.map(milliseconds),
+                timeout,
+            )
         };
-        assert_eq!(known(5_000, Some(50)), Some(7));
-        assert_eq!(known(5_000, Some(601)), None);
+        assert_eq!(reported(5_000, Some(50)), Some(7));
+        assert_eq!(reported(5_000, Some(601)), None);
         assert_eq!(
-            known(10, Some(9_000)),
+            reported(10, Some(9_000)),
             Some(7),
             "a new leader gets the full timeout to make contact"
         );
-        assert_eq!((known(600, None), known(601, None)), (Some(7), None));
-        assert_eq!(super::known(None, milliseconds(0), None, timeout), None);
+        assert_eq!((reported(600, None), reported(601, None)), (Some(7), None));
+        assert_eq!(active_leader(None, milliseconds(0), None, timeout), None);
     }
 }

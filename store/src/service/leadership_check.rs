@@ -18,7 +18,7 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 
 use super::core::Core;
 use crate::error::Error;
-use crate::raft::engine::Lead;
+use crate::raft::engine::LeaderStatus;
 use crate::raft::framed::unary::{Answer, Question};
 use crate::raft::types::{LeaderId, Membership, StoredMembership};
 use crate::raft::wire;
@@ -30,9 +30,9 @@ pub use self::LeaderState as Office;
 pub use self::LeadershipCheck as Canvass;
 
 /// Timeout of a query to a voter, after which it can be queried again.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Backoff after a failed query to a voter.
-const UNREACHABLE_PAUSE: Duration = Duration::from_millis(50);
+const UNREACHABLE_DELAY: Duration = Duration::from_millis(50);
 
 /// A leader's view of its term: its ID, commit index and membership.
 pub struct LeaderState {
@@ -48,16 +48,16 @@ impl LeaderState {
     /// # Errors
     /// Fails if this member is not the leader, or has not committed an entry in its own term yet,
     /// so that its commit index may be stale.
-    pub async fn of(core: &Core) -> Result<Self, Error> {
-        let Lead { leader, committed, membership } = core.raft()?.lead().await?;
+    pub async fn fetch(core: &Core) -> Result<Self, Error> {
+        let LeaderStatus { leader, committed, membership } = core.raft()?.leader_status().await?;
         Ok(Self { leader, committed, membership })
     }
 
-    /// Returns the read index if the latest votes in `voted` form a quorum for this leader. It is
+    /// Returns the read index if the latest votes in `votes` form a quorum for this leader. It is
     /// valid for reads that started before the votes were reported.
     #[must_use]
-    pub fn confirmed_by(&self, voted: &[(u64, LeaderId)]) -> Option<u64> {
-        let members = voted
+    pub fn confirmed_by(&self, votes: &[(u64, LeaderId)]) -> Option<u64> {
+        let members = votes
             .iter()
             .filter(|(_, leader)| *leader == self.leader)
             .map(|(member, _)| *member)
@@ -67,7 +67,7 @@ impl LeaderState {
 
     /// This member's own vote.
     #[must_use]
-    pub fn own(&self) -> (u64, LeaderId) {
+    pub fn local_vote(&self) -> (u64, LeaderId) {
         (self.leader.node_id, self.leader)
     }
 }
@@ -91,7 +91,7 @@ struct VoteResponse {
 pub struct LeadershipCheck {
     round: u64,
     outstanding: BTreeSet<u64>,
-    answers: FuturesUnordered<BoxFuture<'static, VoteResponse>>,
+    responses: FuturesUnordered<BoxFuture<'static, VoteResponse>>,
 }
 
 impl LeadershipCheck {
@@ -100,51 +100,56 @@ impl LeadershipCheck {
     /// # Errors
     /// Fails if this member is not the leader or no quorum confirms it.
     pub async fn confirm(&mut self, core: &Arc<Core>) -> Result<u64, Error> {
-        let office = LeaderState::of(core).await?;
-        let mut voted = vec![office.own()];
-        if let Some(index) = office.confirmed_by(&voted) {
+        let leader_state = LeaderState::fetch(core).await?;
+        let mut votes = vec![leader_state.local_vote()];
+        if let Some(index) = leader_state.confirmed_by(&votes) {
             return Ok(index);
         }
         self.round += 1;
-        for member in
-            office.membership.membership().voter_ids().filter(|member| *member != core.member_id)
+        for member in leader_state
+            .membership
+            .membership()
+            .voter_ids()
+            .filter(|member| *member != core.member_id)
         {
-            self.ask(core, member);
+            self.query(core, member);
         }
-        while let Some(response) = self.answers.next().await {
+        while let Some(response) = self.responses.next().await {
             self.outstanding.remove(&response.member);
             if response.round < self.round {
                 // Stale response: the member may have voted for another leader since.
-                self.ask(core, response.member);
+                self.query(core, response.member);
                 continue;
             }
-            voted.extend(response.leader.map(|leader| (response.member, leader)));
-            if let Some(index) = office.confirmed_by(&voted) {
+            votes.extend(response.leader.map(|leader| (response.member, leader)));
+            if let Some(index) = leader_state.confirmed_by(&votes) {
                 return Ok(index);
             }
         }
         Err(Error::NotLeader)
     }
 
-    fn ask(&mut self, core: &Arc<Core>, member: u64) {
+    fn query(&mut self, core: &Arc<Core>, member: u64) {
         if !self.outstanding.insert(member) {
             return;
         }
         let core = core.clone();
         let round = self.round;
-        self.answers.push(Box::pin(async move {
-            let leader =
-                tokio::time::timeout(ANSWER_TIMEOUT, vote_of(&core, member)).await.ok().flatten();
+        self.responses.push(Box::pin(async move {
+            let leader = tokio::time::timeout(RESPONSE_TIMEOUT, fetch_vote(&core, member))
+                .await
+                .ok()
+                .flatten();
             if leader.is_none() {
-                tokio::time::sleep(UNREACHABLE_PAUSE).await;
+                tokio::time::sleep(UNREACHABLE_DELAY).await;
             }
             VoteResponse { member, round, leader }
         }));
     }
 }
 
-async fn vote_of(core: &Core, member: u64) -> Option<LeaderId> {
-    match core.ask_member(member, Question::Vote(wire_pb::VoteQuestion {})).await {
+async fn fetch_vote(core: &Core, member: u64) -> Option<LeaderId> {
+    match core.send_to_member(member, Question::Vote(wire_pb::VoteQuestion {})).await {
         Ok(Answer::Vote(vote)) => Some(wire::to_vote(Some(&vote)).ok()?.leader_id),
         Ok(_) => None,
         Err(error) => {
@@ -162,15 +167,15 @@ async fn vote_of(core: &Core, member: u64) -> Option<LeaderId> {
 mod tests {
     use super::*;
 
-    const OWN: LeaderId = LeaderId { term: 3, node_id: 1 };
+    const LOCAL: LeaderId = LeaderId { term: 3, node_id: 1 };
     const NEXT: LeaderId = LeaderId { term: 4, node_id: 2 };
 
-    fn office(configurations: &[&[u64]]) -> LeaderState {
+    fn leader_state(configurations: &[&[u64]]) -> LeaderState {
         let voters =
             configurations.iter().map(|voters| voters.iter().copied().collect::<BTreeSet<u64>>());
         let membership = Membership::new_with_defaults(voters.collect(), [1, 2, 3, 4, 5]);
         LeaderState {
-            leader: OWN,
+            leader: LOCAL,
             committed: 7,
             membership: Arc::new(StoredMembership::new(None, membership)),
         }
@@ -178,27 +183,33 @@ mod tests {
 
     #[test]
     fn confirmation_requires_a_majority_of_voters() {
-        assert_eq!(office(&[&[1]]).confirmed_by(&[(1, OWN)]), Some(7));
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN)]), None);
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
-        assert_eq!(office(&[&[1, 2, 3, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
-        assert_eq!(office(&[&[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]), None);
+        assert_eq!(leader_state(&[&[1]]).confirmed_by(&[(1, LOCAL)]), Some(7));
+        assert_eq!(leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL)]), None);
+        assert_eq!(leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL), (2, LOCAL)]), Some(7));
+        assert_eq!(leader_state(&[&[1, 2, 3, 4]]).confirmed_by(&[(1, LOCAL), (2, LOCAL)]), None);
+        assert_eq!(leader_state(&[&[1, 2, 3, 4, 5]]).confirmed_by(&[(1, LOCAL), (2, LOCAL)]), None);
     }
 
     #[test]
     fn votes_for_other_leaders_non_voters_and_duplicates_are_not_counted() {
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT)]), None);
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (2, NEXT), (3, OWN)]), Some(7));
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (4, OWN)]), None);
-        assert_eq!(office(&[&[1, 2, 3]]).confirmed_by(&[(1, OWN), (1, OWN)]), None);
+        assert_eq!(leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL), (2, NEXT)]), None);
+        assert_eq!(
+            leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL), (2, NEXT), (3, LOCAL)]),
+            Some(7)
+        );
+        assert_eq!(leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL), (4, LOCAL)]), None);
+        assert_eq!(leader_state(&[&[1, 2, 3]]).confirmed_by(&[(1, LOCAL), (1, LOCAL)]), None);
     }
 
     #[test]
     fn joint_consensus_requires_quorum_of_both_configurations() {
         assert_eq!(
-            office(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, OWN), (2, OWN)]),
+            leader_state(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]).confirmed_by(&[(1, LOCAL), (2, LOCAL)]),
             None
         );
-        assert_eq!(office(&[&[1, 2, 3], &[1, 2, 4]]).confirmed_by(&[(1, OWN), (2, OWN)]), Some(7));
+        assert_eq!(
+            leader_state(&[&[1, 2, 3], &[1, 2, 4]]).confirmed_by(&[(1, LOCAL), (2, LOCAL)]),
+            Some(7)
+        );
     }
 }

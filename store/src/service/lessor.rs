@@ -31,19 +31,21 @@ pub struct Lessor {
 impl Lessor {
     /// Returns a lease's remaining TTL in seconds under `leader`, renewing it first if `renew` is
     /// set. Returns `None` if it has expired and cannot be renewed.
-    pub fn time(&self, leader: LeaderId, lease: Lease, renew: bool) -> Option<i64> {
+    pub fn remaining_ttl(&self, leader: LeaderId, lease: Lease, renew: bool) -> Option<i64> {
         let now = Instant::now();
-        let end = self.deadlines.lock().end(leader, lease, renew, now)?;
+        let deadline = self.deadlines.lock().deadline(leader, lease, renew, now)?;
         // Read the clock again, so that a fresh lease's remaining TTL rounds down to less than the
         // granted TTL, as in etcd.
-        Some(seconds_until(end, Instant::now()))
+        Some(seconds_until(deadline, Instant::now()))
     }
 
     /// If leases with this TTL are checkpointed, waits for any in-flight checkpoint, which may hold
     /// the remaining TTL from before a renewal. This can take as long as a write.
-    pub async fn noted(&self, ttl: i64) {
+    pub async fn wait_for_checkpoint(&self, ttl: i64) {
         if is_long(ttl) {
-            drop(self.checkpointing.subscribe().wait_for(|noting| !noting).await);
+            drop(
+                self.checkpointing.subscribe().wait_for(|is_checkpointing| !is_checkpointing).await,
+            );
         }
     }
 }
@@ -52,7 +54,7 @@ impl Lessor {
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut noted = Instant::now();
+    let mut last_checkpoint = Instant::now();
     loop {
         tokio::select! {
             _ = interval.tick() => {}
@@ -61,8 +63,8 @@ pub async fn run(core: Arc<Core>) {
         let Some(leader) = core.leader().filter(|leader| leader.node_id == core.member_id) else {
             continue;
         };
-        if core.lessor.deadlines.lock().begin(leader) {
-            noted = Instant::now();
+        if core.lessor.deadlines.lock().set_leader(leader) {
+            last_checkpoint = Instant::now();
         }
         // Blocks while an entry is being applied, and therefore while the state's disk is stalled.
         let leases = core.state.leases();
@@ -72,7 +74,7 @@ pub async fn run(core: Arc<Core>) {
         let has_quorum = core.leadership.borrow().leader_id.is_some();
         let expired = {
             let mut deadlines = core.lessor.deadlines.lock();
-            deadlines.look(has_quorum, now);
+            deadlines.record_scan(has_quorum, now);
             deadlines.expired(&leases, now)
         };
         for (id, granted) in expired {
@@ -85,22 +87,23 @@ pub async fn run(core: Arc<Core>) {
                 }
             });
         }
-        if noted.elapsed() >= CHECKPOINT_INTERVAL {
-            noted = Instant::now();
-            note(&core, leader).await;
+        if last_checkpoint.elapsed() >= CHECKPOINT_INTERVAL {
+            last_checkpoint = Instant::now();
+            checkpoint_ttls(&core, leader).await;
         }
     }
 }
 
 /// Checkpoints the remaining TTLs of long leases in the log.
-async fn note(core: &Core, leader: LeaderId) {
+async fn checkpoint_ttls(core: &Core, leader: LeaderId) {
     core.lessor.checkpointing.send_replace(true);
     let leases = core.state.leases();
     let now = Instant::now();
-    let notes = core.lessor.deadlines.lock().checkpoints(&leases, now);
-    let submit =
-        |note| super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(note));
-    let submitted: Vec<_> = notes.into_iter().map(submit).collect();
+    let checkpoints = core.lessor.deadlines.lock().checkpoints(&leases, now);
+    let submit = |checkpoint| {
+        super::propose::submit_under(core, leader, Operation::LeaseCheckpoint(checkpoint))
+    };
+    let submitted: Vec<_> = checkpoints.into_iter().map(submit).collect();
     let failed = futures::future::join_all(submitted).await.into_iter().find_map(Result::err);
     core.lessor.checkpointing.send_replace(false);
     if let Some(error) = failed {
@@ -130,17 +133,26 @@ mod tests {
         let leader = core.leader().unwrap();
         let grant = core.state.leases()[0].0;
         // Force the remaining TTL to 400 seconds.
-        core.lessor.deadlines.lock().end(leader, (grant, 400, 400), true, Instant::now()).unwrap();
-        let ((), renewed) = tokio::join!(note(core, leader), member.lease_keep_alive(id));
-        let left = core.state.leases()[0].2;
+        core.lessor
+            .deadlines
+            .lock()
+            .deadline(leader, (grant, 400, 400), true, Instant::now())
+            .unwrap();
+        let ((), renewed) =
+            tokio::join!(checkpoint_ttls(core, leader), member.lease_keep_alive(id));
+        let remaining = core.state.leases()[0].2;
         member.shutdown().await;
-        assert_eq!((renewed.unwrap().ttl, left), (1000, 1000));
+        assert_eq!((renewed.unwrap().ttl, remaining), (1000, 1000));
     }
 
     #[test]
     fn new_lease_remaining_ttl_is_below_granted_ttl() {
         assert_eq!(
-            Lessor::default().time(LeaderId { term: 1, node_id: 1 }, ((1, 7), 90, 90), false),
+            Lessor::default().remaining_ttl(
+                LeaderId { term: 1, node_id: 1 },
+                ((1, 7), 90, 90),
+                false
+            ),
             Some(89)
         );
     }

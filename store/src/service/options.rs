@@ -189,7 +189,7 @@ impl Options {
             watch_progress_interval: Duration::from_secs(10 * 60),
             corrupt_check_interval: Duration::ZERO,
             compaction_check_interval: None,
-            compaction_steps: (crate::state::compact::STEP, Duration::ZERO),
+            compaction_steps: (crate::state::compact::BATCH_SIZE, Duration::ZERO),
             initial_corrupt_check: false,
             leaves_to_defragment: false,
             tells_authorities: false,

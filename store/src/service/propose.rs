@@ -14,40 +14,40 @@ use wire_pb::proposal::Operation;
 
 use super::core::Core;
 use super::quota;
-use super::waiters::Answer;
+use super::waiters::ProposalResult;
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::fault::{self, InjectedBug};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_PROPOSALS_MAX, PROPOSAL_TIMEOUT};
-use crate::raft::framed::unary::{self, Question, Unanswered};
+use crate::raft::framed::unary::{self, Question, RequestError};
 use crate::raft::types::LeaderId;
 
 /// Maximum batches in flight: enough to write the next batch while the previous one is being
 /// replicated.
 const IN_FLIGHT_MAX: usize = 3;
 /// Delay after a rejected batch, before the leader is looked up again.
-const REFUSED_PAUSE: Duration = Duration::from_millis(5);
+const REJECTION_DELAY: Duration = Duration::from_millis(5);
 /// Enough for each member of a large cluster to raise its alarm during a different attempt.
 const OVER_QUOTA_ATTEMPTS: usize = 8;
 
 /// Proposes an operation and waits for its result.
-pub async fn submit(core: &Core, caller: &Caller, operation: Operation) -> Answer {
+pub async fn submit(core: &Core, caller: &Caller, operation: Operation) -> ProposalResult {
     submit_to(core, caller, operation, None, false).await
 }
 
 /// Proposes an internal operation that is valid only under `leader`.
-pub async fn submit_under(core: &Core, leader: LeaderId, operation: Operation) -> Answer {
+pub async fn submit_under(core: &Core, leader: LeaderId, operation: Operation) -> ProposalResult {
     submit_to(core, &Caller::Trusted, operation, Some(leader), false).await
 }
 
 /// Proposes an internal operation that the NOSPACE alarms do not block.
-pub(super) async fn submit_over_quota(core: &Core, operation: Operation) -> Answer {
+pub(super) async fn submit_over_quota(core: &Core, operation: Operation) -> ProposalResult {
     // An alarm that is raised while the proposal is in flight still blocks it. This member has
     // applied that alarm by the time it has the result, so the next attempt suspends it too.
     for _ in 1..OVER_QUOTA_ATTEMPTS {
-        let decided = submit_to(core, &Caller::Trusted, operation.clone(), None, true).await?;
-        if !matches!(decided.result, Err(Error::NoSpace)) {
-            return Ok(decided);
+        let applied = submit_to(core, &Caller::Trusted, operation.clone(), None, true).await?;
+        if !matches!(applied.result, Err(Error::NoSpace)) {
+            return Ok(applied);
         }
     }
     submit_to(core, &Caller::Trusted, operation, None, true).await
@@ -57,37 +57,38 @@ async fn submit_to(
     core: &Core,
     caller: &Caller,
     operation: Operation,
-    only: Option<LeaderId>,
+    required_leader: Option<LeaderId>,
     is_over_quota: bool,
-) -> Answer {
+) -> ProposalResult {
     if size(&operation) > core.options.request_bytes_max {
         return Err(Error::RequestTooLarge);
     }
-    let (number, receiver) = core.waiters.register(caller, operation, only, is_over_quota)?;
-    let forget = Forget { core, number };
-    let answer = tokio::select! {
-        answer = tokio::time::timeout(PROPOSAL_TIMEOUT, receiver) => answer,
+    let (sequence, receiver) =
+        core.waiters.register(caller, operation, required_leader, is_over_quota)?;
+    let guard = WaiterGuard { core, sequence };
+    let response = tokio::select! {
+        response = tokio::time::timeout(PROPOSAL_TIMEOUT, receiver) => response,
         () = core.stop.cancelled() => return Err(Error::Stopped),
     };
-    match answer {
-        Ok(answer) => answer.unwrap_or(Err(Error::Stopped)),
+    match response {
+        Ok(response) => response.unwrap_or(Err(Error::Stopped)),
         Err(_) => {
             core.metrics.proposals_failed.inc();
-            let sent = core.waiters.forget(forget.number);
+            let sent = core.waiters.abandon(guard.sequence);
             Err(if sent { Error::Timeout } else { Error::NoLeader })
         }
     }
 }
 
 /// Removes the waiter when the caller's future is dropped.
-struct Forget<'a> {
+struct WaiterGuard<'a> {
     core: &'a Core,
-    number: u64,
+    sequence: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for WaiterGuard<'_> {
     fn drop(&mut self) {
-        self.core.waiters.forget(self.number);
+        self.core.waiters.abandon(self.sequence);
     }
 }
 
@@ -111,8 +112,12 @@ fn size(operation: &Operation) -> usize {
 
 /// The delay after a rejection. Lengthened for the `LateRefusal` injected bug, which only shows
 /// when rejections are late.
-fn refused_pause() -> Duration {
-    if fault::makes(InjectedBug::LateRefusal) { REFUSED_PAUSE * 50 } else { REFUSED_PAUSE }
+fn rejection_delay() -> Duration {
+    if fault::is_injected(InjectedBug::LateRefusal) {
+        REJECTION_DELAY * 50
+    } else {
+        REJECTION_DELAY
+    }
 }
 
 /// Number of batches and proposals in flight to the leader.
@@ -125,9 +130,9 @@ struct Load {
 /// Whether to send a batch immediately. Each batch costs a round trip and a disk write on every
 /// member, so a batch that is small relative to the in-flight load waits for more proposals or for
 /// another batch to complete. If nothing is in flight, the batch is always sent.
-fn is_worth_a_round(waiting: usize, is_full: bool, under_way: Load) -> bool {
-    under_way.batches == 0
-        || under_way.batches < IN_FLIGHT_MAX && (is_full || waiting * 2 >= under_way.proposals)
+fn should_send(waiting: usize, is_full: bool, in_flight: Load) -> bool {
+    in_flight.batches == 0
+        || in_flight.batches < IN_FLIGHT_MAX && (is_full || waiting * 2 >= in_flight.proposals)
 }
 
 /// Guard that counts a batch as in flight until it is dropped.
@@ -137,7 +142,7 @@ struct InFlightBatch {
 }
 
 impl InFlightBatch {
-    fn begin(load: &Arc<watch::Sender<Load>>, proposals: usize) -> Self {
+    fn new(load: &Arc<watch::Sender<Load>>, proposals: usize) -> Self {
         load.send_modify(|load| {
             load.batches += 1;
             load.proposals += proposals;
@@ -158,69 +163,69 @@ impl Drop for InFlightBatch {
 /// Proposals collected for the next batch.
 #[derive(Default)]
 struct PendingBatch {
-    numbers: Vec<u64>,
+    sequences: Vec<u64>,
     bytes: usize,
     /// The proposal that exceeded the size limit; it starts the following batch.
-    left: Option<u64>,
+    overflow: Option<u64>,
 }
 
 impl PendingBatch {
-    fn add(&mut self, core: &Core, number: u64) {
-        self.bytes += core.waiters.peek(number, size).unwrap_or(0);
-        if self.bytes > BATCH_BYTES_MAX && !self.numbers.is_empty() {
-            self.left = Some(number);
+    fn add(&mut self, core: &Core, sequence: u64) {
+        self.bytes += core.waiters.peek(sequence, size).unwrap_or(0);
+        if self.bytes > BATCH_BYTES_MAX && !self.sequences.is_empty() {
+            self.overflow = Some(sequence);
         } else {
-            self.numbers.push(number);
+            self.sequences.push(sequence);
         }
     }
 
     fn is_full(&self) -> bool {
-        self.left.is_some() || self.numbers.len() >= BATCH_PROPOSALS_MAX
+        self.overflow.is_some() || self.sequences.len() >= BATCH_PROPOSALS_MAX
     }
 
     fn take(&mut self, core: &Core) -> Vec<u64> {
         let next = Self::default();
         let full = std::mem::replace(self, next);
-        if let Some(left) = full.left {
-            self.add(core, left);
+        if let Some(overflow) = full.overflow {
+            self.add(core, overflow);
         }
-        full.numbers
+        full.sequences
     }
 }
 
 /// Batches and sends queued proposals until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
     let mut leader = core.leader.subscribe();
-    let mut gathered = PendingBatch::default();
+    let mut pending = PendingBatch::default();
     let load = Arc::new(watch::Sender::new(Load::default()));
     let mut changes = load.subscribe();
     loop {
-        while !gathered.is_full()
-            && let Ok(number) = queue.try_recv()
+        while !pending.is_full()
+            && let Ok(sequence) = queue.try_recv()
         {
-            gathered.add(&core, number);
+            pending.add(&core, sequence);
         }
         let current = *leader.borrow_and_update();
-        let under_way = *changes.borrow_and_update();
+        let in_flight = *changes.borrow_and_update();
         if let Some(current) = current
-            && !gathered.numbers.is_empty()
-            && is_worth_a_round(gathered.numbers.len(), gathered.is_full(), under_way)
+            && !pending.sequences.is_empty()
+            && should_send(pending.sequences.len(), pending.is_full(), in_flight)
         {
             core.metrics
                 .proposals_pending
                 .set(i64::try_from(core.waiters.len()).unwrap_or(i64::MAX));
-            let numbers = gathered.take(&core);
+            let sequences = pending.take(&core);
             let core = core.clone();
-            let under_way = InFlightBatch::begin(&load, numbers.len());
+            let in_flight = InFlightBatch::new(&load, sequences.len());
             tokio::spawn(async move {
-                send(&core, current, numbers).await;
-                drop(under_way);
+                send(&core, current, sequences).await;
+                drop(in_flight);
             });
             continue;
         }
         tokio::select! {
-            number = queue.recv(), if !gathered.is_full() => match number {
-                Some(number) => gathered.add(&core, number),
+            sequence = queue.recv(), if !pending.is_full() => match sequence {
+                Some(sequence) => pending.add(&core, sequence),
                 None => return,
             },
             // Cannot fail: the sender, `load`, outlives the loop.
@@ -231,41 +236,47 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<u64>) {
     }
 }
 
-async fn send(core: &Core, leader: LeaderId, numbers: Vec<u64>) {
-    let Some(taken) = core.waiters.take(&numbers, leader) else {
+async fn send(core: &Core, leader: LeaderId, sequences: Vec<u64>) {
+    let Some(marked) = core.waiters.mark_sent(&sequences, leader) else {
         // There is a newer leader, which `core.leader` will report shortly.
-        tokio::time::sleep(refused_pause()).await;
-        core.waiters.refused(&numbers, None);
+        tokio::time::sleep(rejection_delay()).await;
+        core.waiters.requeue_rejected(&sequences, None);
         return;
     };
-    if taken.is_empty() {
+    if marked.is_empty() {
         return;
     }
     let proposer = core.member_id;
-    let proposal = |(number, caller, operation): (u64, Caller, Operation)| {
+    let proposal = |(sequence, caller, operation): (u64, Caller, Operation)| {
         let (user, auth_revision) = match caller {
             Caller::Trusted => (None, None),
             Caller::Anonymous => (Some(String::new()), None),
             Caller::User { name, revision } => (Some(name.as_ref().to_owned()), revision),
         };
-        wire_pb::Proposal { proposer, number, operation: Some(operation), user, auth_revision }
+        wire_pb::Proposal {
+            proposer,
+            number: sequence,
+            operation: Some(operation),
+            user,
+            auth_revision,
+        }
     };
-    let mut proposals = taken.into_iter().map(proposal).collect();
-    let over_quota = core.waiters.over_quota(&numbers);
+    let mut proposals = marked.into_iter().map(proposal).collect();
+    let over_quota = core.waiters.over_quota(&sequences);
     if !over_quota.is_empty() {
         proposals = quota::suspend_alarms(proposals, &over_quota, &core.state.alarms());
     }
     let batch = wire_pb::Batch { proposals }.encode_to_vec().into();
     let accepted = if leader.node_id == core.member_id {
-        core.propose_here(leader, batch).await
+        core.propose_locally(leader, batch).await
     } else {
         forward(core, leader, batch).await
     };
     match accepted {
         Ok(true) => {}
         Ok(false) => {
-            tokio::time::sleep(refused_pause()).await;
-            core.waiters.refused(&numbers, Some(leader));
+            tokio::time::sleep(rejection_delay()).await;
+            core.waiters.requeue_rejected(&sequences, Some(leader));
         }
         // The outcome is resolved when the batch or the next leader's first entry is applied.
         Err(error) => tracing::debug!(%error, "the outcome of a batch of proposals is unknown"),
@@ -278,14 +289,16 @@ async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<b
         leader: leader.node_id,
         batch,
     });
-    if fault::makes(InjectedBug::ForwardedTwice) {
-        drop(core.ask(leader, request.clone()).await);
+    if fault::is_injected(InjectedBug::ForwardedTwice) {
+        drop(core.send_to_leader(leader, request.clone()).await);
     }
-    let answer = while_it_leads(leader, core.leader.subscribe(), core.ask(leader, request)).await?;
-    match answer {
-        Ok(unary::Answer::Propose(answer)) => Ok(answer.accepted),
+    let response =
+        until_leader_changes(leader, core.leader.subscribe(), core.send_to_leader(leader, request))
+            .await?;
+    match response {
+        Ok(unary::Answer::Propose(response)) => Ok(response.accepted),
         // The proposals were never sent, so retrying is safe.
-        Err(Unanswered::Unasked(error)) => {
+        Err(RequestError::Unasked(error)) => {
             tracing::debug!(%error, "cannot forward proposals");
             Ok(false)
         }
@@ -299,15 +312,15 @@ async fn forward(core: &Core, leader: LeaderId, batch: bytes::Bytes) -> Result<b
 
 /// Waits for the leader's response until another leader is elected. A partitioned leader never
 /// responds, and batches in flight to it would block batches for its successor.
-async fn while_it_leads<T>(
+async fn until_leader_changes<T>(
     leader: LeaderId,
     mut leaders: watch::Receiver<Option<LeaderId>>,
-    answer: impl Future<Output = T>,
+    response: impl Future<Output = T>,
 ) -> Result<T, Error> {
-    let succeeded = leaders.wait_for(|now| now.is_some_and(|now| now != leader));
+    let replaced = leaders.wait_for(|now| now.is_some_and(|now| now != leader));
     tokio::select! {
-        answer = tokio::time::timeout(PROPOSAL_TIMEOUT, answer) => answer.map_err(|_| Error::TimeoutConnectionLost),
-        _ = succeeded => Err(Error::LeaderChanged),
+        response = tokio::time::timeout(PROPOSAL_TIMEOUT, response) => response.map_err(|_| Error::TimeoutConnectionLost),
+        _ = replaced => Err(Error::LeaderChanged),
     }
 }
 
@@ -319,39 +332,39 @@ mod tests {
     async fn request_to_partitioned_leader_ends_when_leader_changes() {
         let [first, second] = [1, 2].map(|term| LeaderId { term, node_id: term });
         let leaders = watch::Sender::new(Some(first));
-        let silence = || std::future::pending::<()>();
-        let waiting = while_it_leads(first, leaders.subscribe(), silence());
+        let no_response = || std::future::pending::<()>();
+        let waiting = until_leader_changes(first, leaders.subscribe(), no_response());
         let change = async {
             // Keep waiting while no leader is known, because the old leader may still respond.
             leaders.send_replace(None);
             tokio::time::sleep(PROPOSAL_TIMEOUT / 4).await;
             leaders.send_replace(Some(second));
         };
-        let began = tokio::time::Instant::now();
+        let started_at = tokio::time::Instant::now();
         assert_eq!(tokio::join!(waiting, change).0, Err(Error::LeaderChanged));
-        assert_eq!(began.elapsed(), PROPOSAL_TIMEOUT / 4);
+        assert_eq!(started_at.elapsed(), PROPOSAL_TIMEOUT / 4);
         assert_eq!(
-            while_it_leads(second, leaders.subscribe(), silence()).await,
+            until_leader_changes(second, leaders.subscribe(), no_response()).await,
             Err(Error::TimeoutConnectionLost)
         );
-        assert_eq!(while_it_leads(second, leaders.subscribe(), async { 1 }).await, Ok(1));
+        assert_eq!(until_leader_changes(second, leaders.subscribe(), async { 1 }).await, Ok(1));
     }
 
     #[test]
     fn batch_is_sent_when_idle_or_large_relative_to_in_flight_load() {
-        let under_way = |batches, proposals| Load { batches, proposals };
+        let in_flight = |batches, proposals| Load { batches, proposals };
         for (waiting, is_full, load, goes) in [
-            (1, false, under_way(0, 0), true),
-            (1, false, under_way(1, 1), true),
-            (1, false, under_way(1, 2), true),
-            (1, false, under_way(1, 3), false),
-            (40, false, under_way(2, 80), true),
-            (39, false, under_way(2, 80), false),
-            (39, true, under_way(2, 80), true),
-            (1000, true, under_way(IN_FLIGHT_MAX, 10), false),
+            (1, false, in_flight(0, 0), true),
+            (1, false, in_flight(1, 1), true),
+            (1, false, in_flight(1, 2), true),
+            (1, false, in_flight(1, 3), false),
+            (40, false, in_flight(2, 80), true),
+            (39, false, in_flight(2, 80), false),
+            (39, true, in_flight(2, 80), true),
+            (1000, true, in_flight(IN_FLIGHT_MAX, 10), false),
         ] {
             assert_eq!(
-                is_worth_a_round(waiting, is_full, load),
+                should_send(waiting, is_full, load),
                 goes,
                 "{waiting} proposals waiting, {load:?} in flight"
             );

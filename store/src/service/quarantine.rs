@@ -77,7 +77,7 @@ pub async fn serve(options: &Options) -> Result<Vec<String>, StartError> {
     let peer_urls = Arc::new(Mutex::new(Vec::new()));
     let mut tasks = JoinSet::new();
     for url in &options.listen_peer {
-        let bound = Bound::to(&url.address).await;
+        let bound = Bound::bind(&url.address).await;
         let bound = bound.map_err(|source| StartError::Listen {
             whom: "peers",
             address: url.address.clone(),

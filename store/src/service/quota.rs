@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Clearing the alarm is attempted once per this many checks.
 const CHECKS_PER_CLEAR: u32 = 10;
 /// Poll interval of a write that waits for compaction to free space.
-const CLEANING_INTERVAL: Duration = Duration::from_millis(50);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Quota cost of a lease.
 const LEASE_BYTES: u64 = 64;
 /// Storage overhead per key, in addition to the key and value.
@@ -72,13 +72,15 @@ pub async fn check(core: &Core, operation: &Operation) -> Result<(), Error> {
 /// Waits for compacted revisions to be deleted before raising the alarm, which would block all
 /// other writers too.
 async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
-    let enough = || fits(core.state.database().bytes(), core.options.quota_bytes, cost);
-    let cleaned = async {
-        while !enough() && !core.state.is_clean() {
-            tokio::time::sleep(CLEANING_INTERVAL).await;
+    let has_space = || fits(core.state.database().bytes(), core.options.quota_bytes, cost);
+    let compacted = async {
+        while !has_space() && !core.state.is_compaction_finished() {
+            tokio::time::sleep(COMPACTION_POLL_INTERVAL).await;
         }
     };
-    if !is_raised(core) && tokio::time::timeout(PROPOSAL_TIMEOUT, cleaned).await.is_ok() && enough()
+    if !is_raised(core)
+        && tokio::time::timeout(PROPOSAL_TIMEOUT, compacted).await.is_ok()
+        && has_space()
     {
         return Ok(());
     }
@@ -88,7 +90,7 @@ async fn wait_for_space(core: &Core, cost: u64) -> Result<(), Error> {
             "database space exceeded; writes are rejected until history is compacted or keys are \
              deleted"
         );
-        change(core, AlarmAction::Activate).await?;
+        update_alarm(core, AlarmAction::Activate).await?;
     }
     Err(Error::NoSpace)
 }
@@ -131,7 +133,7 @@ fn is_raised(core: &Core) -> bool {
     core.state.alarms().contains(&(pb::AlarmType::Nospace as i32, core.member_id))
 }
 
-async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
+async fn update_alarm(core: &Core, action: AlarmAction) -> Result<(), Error> {
     let request = pb::AlarmRequest {
         action: action as i32,
         member_id: core.member_id,
@@ -145,31 +147,31 @@ async fn change(core: &Core, action: AlarmAction) -> Result<(), Error> {
 pub async fn run(core: Arc<Core>) {
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    for look in (0..CHECKS_PER_CLEAR).cycle() {
+    for check_index in (0..CHECKS_PER_CLEAR).cycle() {
         tokio::select! {
             _ = interval.tick() => {}
             () = core.stop.cancelled() => return,
         }
         let used = core.state.database().bytes();
         let quota = core.options.quota_bytes;
-        let (action, why) = match is_raised(&core) {
-            true if look == 0 && has_room(used, quota) => {
+        let (action, reason) = match is_raised(&core) {
+            true if check_index == 0 && has_headroom(used, quota) => {
                 (AlarmAction::Deactivate, "space is available again")
             }
-            false if !fits(used, quota, 1) && core.state.is_clean() => {
+            false if !fits(used, quota, 1) && core.state.is_compaction_finished() => {
                 (AlarmAction::Activate, "database space exceeded")
             }
             _ => continue,
         };
-        match change(&core, action).await {
-            Ok(()) => tracing::info!(?action, reason = why, "updated the NOSPACE alarm"),
+        match update_alarm(&core, action).await {
+            Ok(()) => tracing::info!(?action, reason, "updated the NOSPACE alarm"),
             Err(error) => tracing::debug!(%error, ?action, "cannot update the NOSPACE alarm yet"),
         }
     }
 }
 
 /// Whether enough space is free that clearing the alarm will not immediately raise it again.
-fn has_room(used: u64, quota: u64) -> bool {
+fn has_headroom(used: u64, quota: u64) -> bool {
     quota == 0 || used <= quota / 10 * 9
 }
 
@@ -201,9 +203,9 @@ mod tests {
                 alarm,
             })
         };
-        let mut real = crate::state::tests::Real::new();
-        real.apply(&[alarm(1), alarm(2)]);
-        let state = real.state.clone().unwrap();
+        let mut store = crate::state::tests::TestState::new();
+        store.apply(&[alarm(1), alarm(2)]);
+        let state = store.state.clone().unwrap();
         let raised = state.alarms();
         let put = |number: u64| {
             let request = pb::PutRequest { key: number.to_string().into(), ..Default::default() };
@@ -212,7 +214,7 @@ mod tests {
         let batch = suspend_alarms([1, 2, 3].map(put).into(), &[2], &raised);
         let operations: Vec<_> =
             batch.iter().filter_map(|proposal| proposal.operation.clone()).collect();
-        let results = real.apply(&operations);
+        let results = store.apply(&operations);
         let puts = batch.iter().zip(&results).filter(|(proposal, _)| proposal.number > 0);
         assert_eq!(
             puts.map(|(_, result)| result.is_ok()).collect::<Vec<_>>(),
@@ -227,7 +229,7 @@ mod tests {
         assert!(fits(900, 1000, 100));
         assert!(!fits(901, 1000, 100));
         assert!(fits(5000, 1000, 0), "a zero-cost operation is allowed even over the quota");
-        assert!(has_room(900, 1000));
-        assert!(!has_room(950, 1000));
+        assert!(has_headroom(900, 1000));
+        assert!(!has_headroom(950, 1000));
     }
 }

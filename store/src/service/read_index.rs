@@ -22,21 +22,25 @@ use crate::raft::framed::unary::{Answer, Question};
 use crate::raft::types::Vote;
 use crate::raft::wire;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{build_request as question, confirm_with_vote as vouched};
+
 /// Delay before a failed confirmation is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Timeout of one confirmation attempt. The attempt is then retried, possibly with another leader.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum time that a round waits for recently served readers to send their next read.
-const GATHERING: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Waits until the local state holds everything that was committed before this call. Returns the
 /// time at which a quorum confirmed the read index, or `None` if no confirmation was needed.
 pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
-    if has_everything(core) || fault::makes(InjectedBug::StaleRead) {
+    if is_sole_member_up_to_date(core) || fault::is_injected(InjectedBug::StaleRead) {
         // Block like any other read while consensus is paused at these fail points.
-        fail_points::pass(FailPoint::BeforeSave).await;
-        fail_points::pass(FailPoint::AfterSave).await;
+        fail_points::evaluate_async(FailPoint::BeforeSave).await;
+        fail_points::evaluate_async(FailPoint::AfterSave).await;
         return Ok(None);
     }
     let confirmed = tokio::time::timeout(PROPOSAL_TIMEOUT, async {
@@ -46,7 +50,7 @@ pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
                 Err(Error::Stopped) => return Err(Error::Stopped),
                 Err(_) => {
                     core.metrics.read_indexes.slow.inc();
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -67,11 +71,11 @@ pub async fn wait(core: &Core) -> Result<Option<Instant>, Error> {
 /// Whether every acknowledged write is applied locally: this is the only member, it is the leader,
 /// and the entries of earlier leaders are applied. Learners count as members because they may
 /// acknowledge a write before the leader applies it.
-fn has_everything(core: &Core) -> bool {
+fn is_sole_member_up_to_date(core: &Core) -> bool {
     let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
     let is_only =
         core.membership().is_ok_and(|membership| membership.membership().nodes().count() == 1);
-    is_only && leader.is_some_and(|leader| core.waiters.has_passed(leader))
+    is_only && leader.is_some_and(|leader| core.waiters.has_applied(leader))
 }
 
 async fn confirm(core: &Core) -> Result<u64, Error> {
@@ -83,7 +87,7 @@ async fn confirm(core: &Core) -> Result<u64, Error> {
 /// Runs confirmation rounds for the queued reads until the member stops.
 pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
     let mut served = 0;
-    let mut canvass = LeadershipCheck::default();
+    let mut check = LeadershipCheck::default();
     loop {
         let first = tokio::select! {
             first = queue.recv() => first,
@@ -91,12 +95,13 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
         };
         let Some(first) = first else { return };
         let mut waiting = vec![first];
-        gather(&mut queue, &mut waiting, served).await;
+        collect_batch(&mut queue, &mut waiting, served).await;
         served = waiting.len();
-        let asking = tokio::time::timeout(CONFIRMATION_TIMEOUT, ask(&core, &mut canvass));
+        let request =
+            tokio::time::timeout(CONFIRMATION_TIMEOUT, fetch_read_index(&core, &mut check));
         // Cancel on shutdown, so that the member releases its files promptly.
-        let Some(answer) = core.stop.run_until_cancelled(asking).await else { return };
-        let result = answer.unwrap_or(Err(Error::Timeout));
+        let Some(response) = core.stop.run_until_cancelled(request).await else { return };
+        let result = response.unwrap_or(Err(Error::Timeout));
         for reader in waiting {
             // The read may have been cancelled.
             drop(reader.send(result.clone()));
@@ -107,42 +112,42 @@ pub async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Confirmation>) {
 /// Drains the queue, waiting briefly until half as many readers have arrived as the last round
 /// served. Readers that were just served usually read again immediately, and starting a round for
 /// the first of them would force a second round for the rest. A single reader never waits.
-async fn gather(
+async fn collect_batch(
     queue: &mut mpsc::Receiver<Confirmation>,
     waiting: &mut Vec<Confirmation>,
     served: usize,
 ) {
-    let take = |queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>| {
+    let drain = |queue: &mut mpsc::Receiver<Confirmation>, waiting: &mut Vec<Confirmation>| {
         while let Ok(next) = queue.try_recv() {
             waiting.push(next);
         }
     };
-    take(queue, waiting);
-    let wanted = served / 2;
-    if waiting.len() < wanted {
+    drain(queue, waiting);
+    let target = served / 2;
+    if waiting.len() < target {
         let more = async {
-            while waiting.len() < wanted
+            while waiting.len() < target
                 && let Some(next) = queue.recv().await
             {
                 waiting.push(next);
             }
         };
         // On timeout, serve the readers that have arrived.
-        drop(tokio::time::timeout(GATHERING, more).await);
-        take(queue, waiting);
+        drop(tokio::time::timeout(BATCH_DELAY, more).await);
+        drain(queue, waiting);
     }
 }
 
 /// Returns the read index for `member` if that member's vote and this leader's vote form a quorum.
 /// Both votes must have been fetched after the client's read started. On `None`, all voters must be
 /// queried.
-pub async fn vouched(core: &Core, member: u64, vote: Vote) -> Option<u64> {
-    let office = LeaderState::of(core).await.ok()?;
-    office.confirmed_by(&[office.own(), (member, vote.leader_id)])
+pub async fn confirm_with_vote(core: &Core, member: u64, vote: Vote) -> Option<u64> {
+    let leader_state = LeaderState::fetch(core).await.ok()?;
+    leader_state.confirmed_by(&[leader_state.local_vote(), (member, vote.leader_id)])
 }
 
 /// Builds a follower's read index request.
-pub async fn question(core: &Core) -> Result<Question, Error> {
+pub async fn build_request(core: &Core) -> Result<Question, Error> {
     // Fetch the vote now: it can only confirm reads that have already started.
     let vote = core.raft()?.vote().await?;
     Ok(Question::ReadIndex(wire_pb::ReadIndexRequest {
@@ -151,13 +156,13 @@ pub async fn question(core: &Core) -> Result<Question, Error> {
     }))
 }
 
-async fn ask(core: &Arc<Core>, canvass: &mut LeadershipCheck) -> Result<u64, Error> {
+async fn fetch_read_index(core: &Arc<Core>, check: &mut LeadershipCheck) -> Result<u64, Error> {
     let leader = core.leader().ok_or(Error::NoLeader)?;
     if leader.node_id == core.member_id {
-        return canvass.confirm(core).await;
+        return check.confirm(core).await;
     }
-    match core.ask(leader, question(core).await?).await {
-        Ok(Answer::ReadIndex(answer)) => Ok(answer.index),
+    match core.send_to_leader(leader, build_request(core).await?).await {
+        Ok(Answer::ReadIndex(response)) => Ok(response.index),
         Ok(_) => Err(Error::Internal("the leader sent a response of the wrong type".to_owned())),
         Err(error) => Err(Error::from_message(&error.to_string())),
     }

@@ -22,16 +22,16 @@ use crate::kv::Leadership;
 use crate::limits::PEER_MESSAGE_BYTES_MAX;
 use crate::raft::engine::{Engine, Role};
 use crate::raft::framed;
-use crate::raft::machine::Machine;
+use crate::raft::machine::StateMachine;
 use crate::raft::server::PeerService;
-use crate::raft::traffic::Counting;
+use crate::raft::traffic::CountingService;
 use crate::raft::types::Peer;
 use crate::socket::Bound;
 use crate::state::rocks::Budget;
 use crate::tls::{self, Connection};
 
 /// Interval at which the log progress metrics are refreshed between scrapes.
-const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A source of incoming peer connections.
 pub(super) enum PeerSource {
@@ -42,23 +42,23 @@ pub(super) enum PeerSource {
 }
 
 /// Starts consensus. If `members` is not empty, bootstraps a new cluster with them.
-pub(super) async fn consensus(
+pub(super) async fn start_consensus(
     core: Arc<Core>,
     members: BTreeMap<u64, Peer>,
     queues: Queues,
     peers: Vec<PeerSource>,
     budget: Arc<Budget>,
 ) -> Result<(), StartError> {
-    let machine = Machine::new(
+    let machine = StateMachine::new(
         core.state.clone(),
         core.waiters.clone(),
         core.metrics.clone(),
-        core.cleaning_pace(),
+        core.compaction_throttle(),
     )
-    .writing(queues.transcript);
+    .with_wal_mirror(queues.wal_mirror);
     // Resume any physical compaction that the previous process left unfinished.
-    machine.clean();
-    tokio::spawn(machine.clone().keep_transcript(core.stop.clone()));
+    machine.spawn_physical_compaction();
+    tokio::spawn(machine.clone().run_wal_mirror_sync(core.stop.clone()));
     let raft = Engine::start(
         core.member_id,
         &core.options,
@@ -70,8 +70,8 @@ pub(super) async fn consensus(
     core.raft.get_or_init(|| raft.clone());
     divergence::check_before_joining(&core, &raft).await?;
     serve_peers(&core, &raft, peers, &budget)?;
-    tokio::spawn(follow_leader(core.clone(), raft.clone()));
-    tokio::spawn(beat(core.clone(), raft.clone()));
+    tokio::spawn(watch_leader(core.clone(), raft.clone()));
+    tokio::spawn(send_heartbeats(core.clone(), raft.clone()));
     tokio::spawn(propose::run(core.clone(), queues.proposals));
     tokio::spawn(read_index::run(core.clone(), queues.confirmations));
     tokio::spawn(lessor::run(core.clone()));
@@ -90,13 +90,13 @@ pub(super) async fn consensus(
         tokio::spawn(corruption::after_compactions(core.clone(), interval));
     }
     tokio::spawn(publish_attributes(core.clone()));
-    if core.is_alone() {
+    if core.is_only_voter() {
         // The only voter does not need to wait for an election timeout.
         raft.campaign().await?;
     }
     if !members.is_empty() {
-        raft.begin(members).await?;
-        identity::begun(&core.options.data_dir);
+        raft.bootstrap(members).await?;
+        identity::finish_bootstrap(&core.options.data_dir);
     }
     Ok(())
 }
@@ -107,9 +107,9 @@ fn serve_peers(
     peers: Vec<PeerSource>,
     budget: &Arc<Budget>,
 ) -> Result<(), StartError> {
-    for entrance in peers {
+    for peer_source in peers {
         let failed = |source| StartError::Io { what: "cannot listen for peers".to_owned(), source };
-        let incoming = match entrance {
+        let incoming = match peer_source {
             PeerSource::Socket(bound, config) => {
                 let from_their_address =
                     core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
@@ -131,12 +131,12 @@ fn serve_peers(
             PeerSource::Streams(streams) => streams,
         };
         let incoming =
-            ReceiverStream::new(framed::serve::sort(core.clone(), raft.clone(), incoming));
+            ReceiverStream::new(framed::serve::demultiplex(core.clone(), raft.clone(), incoming));
         let service = PeerServer::new(PeerService::new(raft.clone(), core.clone(), budget.clone()))
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let service = Counting::new(service, core.network.clone());
-        let consistency = Counting::new(
+        let service = CountingService::new(service, core.network.clone());
+        let consistency = CountingService::new(
             ConsistencyServer::new(divergence::Responder(core.clone())),
             core.network.clone(),
         );
@@ -158,35 +158,35 @@ fn serve_peers(
 }
 
 /// Sends heartbeats while this member leads.
-async fn beat(core: Arc<Core>, raft: Engine) {
+async fn send_heartbeats(core: Arc<Core>, raft: Engine) {
     let mut interval = tokio::time::interval(core.options.heartbeat);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut leader = core.leader.subscribe();
     loop {
-        let due = async {
+        let next_heartbeat = async {
             // Do not wake on ticks unless this member is the leader.
-            let leads = leader
+            let is_leader = leader
                 .wait_for(|leader| leader.is_some_and(|leader| leader.node_id == core.member_id))
                 .await
                 .is_ok();
             interval.tick().await;
-            leads && raft.heartbeat().await.is_ok()
+            is_leader && raft.heartbeat().await.is_ok()
         };
-        if core.stop.run_until_cancelled(due).await != Some(true) {
+        if core.stop.run_until_cancelled(next_heartbeat).await != Some(true) {
             return;
         }
     }
 }
 
 /// Publishes Raft leadership changes to the member's other components.
-async fn follow_leader(core: Arc<Core>, raft: Engine) {
+async fn watch_leader(core: Arc<Core>, raft: Engine) {
     let mut roles = raft.roles();
-    let timeout = leader_contact::patience(core.options.election);
+    let timeout = leader_contact::contact_timeout(core.options.election);
     let mut since = Instant::now();
     loop {
         {
-            let Role { leader, term, leads, membership } = roles.now();
-            core.network.learn(membership.membership());
+            let Role { leader, term, leads: is_leader, membership } = roles.current();
+            core.network.update_peers(membership.membership());
             let leader_id = leader.map(|leader| leader.node_id);
             core.state.set_term(term);
             let changed = core
@@ -200,39 +200,41 @@ async fn follow_leader(core: Arc<Core>, raft: Engine) {
             }
             if changed {
                 let leader_id = leader.map(|leader| format!("{:x}", leader.node_id));
-                let what = if leader.is_some() { "elected leader" } else { "lost leader" };
-                tracing::info!(leader_id, term, "{what}");
+                let event = if leader.is_some() { "elected leader" } else { "lost leader" };
+                tracing::info!(leader_id, term, "{event}");
             }
             let leader_id = if membership.membership().voter_ids().eq([core.member_id]) {
                 // The only voter needs no contact with other members.
                 leader_id
             } else {
-                let silence = if leads { raft.quorum_silence() } else { core.heard.silence() };
-                leader_contact::known(leader_id, since.elapsed(), silence, timeout)
+                let since_contact =
+                    if is_leader { raft.time_since_quorum_ack() } else { core.heard.elapsed() };
+                leader_contact::active_leader(leader_id, since.elapsed(), since_contact, timeout)
             };
-            core.network.set_cut_off(leads && leader_id.is_none());
+            core.network.set_quorum_lost(is_leader && leader_id.is_none());
             core.metrics.has_leader.set(i64::from(leader_id.is_some()));
-            core.metrics.is_leader.set(i64::from(leads));
-            let seen = Leadership { member_id: core.member_id, leader_id, term };
+            core.metrics.is_leader.set(i64::from(is_leader));
+            let latest = Leadership { member_id: core.member_id, leader_id, term };
             let before =
                 core.leadership.borrow().leader_id.filter(|before| *before != core.member_id);
             if let (Some(lost), None) = (before, leader_id) {
                 core.metrics.peers.lost(core.member_id, lost);
             }
-            core.leadership.send_if_modified(|current| std::mem::replace(current, seen) != seen);
+            core.leadership
+                .send_if_modified(|current| std::mem::replace(current, latest) != latest);
         }
-        core.note_progress();
-        crate::buffer_pool::tidy();
+        core.update_progress_metrics();
+        crate::buffer_pool::free_idle();
         tokio::select! {
             changed = roles.changed() => if changed.is_err() { break },
             // Poll commit progress instead of waking on every commit.
-            () = tokio::time::sleep(PROGRESS_PERIOD.min(timeout / 2)) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL.min(timeout / 2)) => {}
             () = core.stop.cancelled() => break,
         }
     }
     if !core.stop.is_cancelled() {
-        let why = raft.failure();
-        tracing::error!(error = why, "consensus has stopped; this member must be restarted");
+        let cause = raft.fatal_error();
+        tracing::error!(error = cause, "consensus has stopped; this member must be restarted");
         core.state.failed().cancel();
     }
     // Report no leader once consensus has stopped.
@@ -298,7 +300,7 @@ async fn publish_attributes(core: Arc<Core>) {
             return;
         }
     }
-    if core.is_alone() {
+    if core.is_only_voter() {
         // There are no peers to wait for: upgrade before readiness, so that the first client sees
         // the final version.
         upgrade::raise(&core).await;

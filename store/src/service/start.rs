@@ -9,16 +9,16 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::consensus::Consensus;
+use super::consensus::ConsensusRuntime;
 use super::core::{Confirmation, Core};
 use super::handle::Handle;
-use super::identity::{self, Begin};
+use super::identity::{self, Identity};
 use super::leader_contact::LeaderContact;
 use super::lessor::Lessor;
 use super::membership::Reachable;
 use super::options::Options;
-use super::reachability::Callers;
-use super::run::{PeerSource, consensus};
+use super::reachability::InboundContacts;
+use super::run::{PeerSource, start_consensus};
 use super::waiters::Waiters;
 use super::{force_new_cluster, join};
 use crate::address::{Address, EndpointUrl};
@@ -34,7 +34,7 @@ use crate::raft::network::Network;
 use crate::socket::{BindError, Bound};
 use crate::state::database::StateError;
 use crate::state::rocks::Budget;
-use crate::state::store::{Identity, State};
+use crate::state::store::{Identity as HeaderIds, State};
 use crate::tls::{self, Connection, Connector, Dial, TlsError};
 
 // Alias that keeps the earlier public path working.
@@ -42,8 +42,8 @@ use crate::tls::{self, Connection, Connector, Dial, TlsError};
 pub use self::Environment as Surroundings;
 
 /// Remedy included in errors about corrupt data.
-const REPLACE: &str = "remove the member and its data and let it join again; if the others have \
-                       no quorum, restore a snapshot";
+const REPLACE_HINT: &str = "remove the member and its data and let it join again; if the others \
+                            have no quorum, restore a snapshot";
 
 /// An error that prevents a member from starting.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +93,7 @@ pub enum StartError {
     #[error("cannot open the state")]
     State(#[source] StateError),
     /// The state is corrupt.
-    #[error("the state is damaged; {REPLACE}")]
+    #[error("the state is damaged; {REPLACE_HINT}")]
     Damaged(#[source] StateError),
     /// The cluster has upgraded to a log version that this member does not support.
     #[error(transparent)]
@@ -102,10 +102,10 @@ pub enum StartError {
     #[error("cannot join the cluster: {0}")]
     Refused(String),
     /// The member's stored identity is missing or unreadable.
-    #[error("this member's identity is missing, damaged or from a newer version; {REPLACE}")]
+    #[error("this member's identity is missing, damaged or from a newer version; {REPLACE_HINT}")]
     Identity,
     /// The member's state differs from the majority's.
-    #[error("found data inconsistency with peers; {REPLACE}")]
+    #[error("found data inconsistency with peers; {REPLACE_HINT}")]
     Inconsistent,
     /// Migration of an existing etcd data directory failed.
     #[error("cannot migrate the existing etcd data")]
@@ -126,7 +126,7 @@ impl From<StateError> for StartError {
     fn from(error: StateError) -> Self {
         match error {
             StateError::TooOld(why) => Self::TooOld(why),
-            error if error.is_damage() => Self::Damaged(error),
+            error if error.is_corruption() => Self::Damaged(error),
             error => Self::State(error),
         }
     }
@@ -151,7 +151,7 @@ pub struct Service;
 pub(super) struct Queues {
     pub(super) proposals: mpsc::Receiver<u64>,
     pub(super) confirmations: mpsc::Receiver<Confirmation>,
-    pub(super) transcript: Option<WalMirror>,
+    pub(super) wal_mirror: Option<WalMirror>,
 }
 
 impl Service {
@@ -171,34 +171,36 @@ impl Service {
         let listeners = Listeners::bind(&options).await?;
         let peer_tls = options.peer_tls.as_ref().map(tls::server_tls).transpose()?;
         let client_tls = options.client_tls.as_ref().map(tls::server_tls).transpose()?;
-        let entrance =
-            |(bound, secure)| PeerSource::Socket(bound, peer_tls.clone().filter(|_| secure));
-        let world = Dependencies {
+        let peer_source = |listener: PeerListener| {
+            PeerSource::Socket(listener.socket, peer_tls.clone().filter(|_| listener.tls))
+        };
+        let dependencies = Dependencies {
             log: None,
             connector: Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?,
-            peers: listeners.peers.into_iter().map(entrance).collect(),
+            peers: listeners.peers.into_iter().map(peer_source).collect(),
             client_address: listeners.client_address,
         };
-        let runtime = Consensus::start().map_err(io("cannot start the consensus runtime"))?;
-        let handle = member(options, world, runtime).await?;
+        let runtime =
+            ConsensusRuntime::start().map_err(io("cannot start the consensus runtime"))?;
+        let handle = start_member(options, dependencies, runtime).await?;
         crate::etcd::serve(&handle, listeners.clients, client_tls);
         Ok(handle)
     }
 
     /// Starts a member on the caller's runtime, with the caller's disk and network. It opens no
     /// listeners; clients use the returned handle.
-    pub async fn start_within(
+    pub async fn start_in_environment(
         options: Options,
-        surroundings: Environment,
+        environment: Environment,
     ) -> Result<Handle, StartError> {
-        let Environment { log, dial, peers } = surroundings;
-        let world = Dependencies {
+        let Environment { log, dial, peers } = environment;
+        let dependencies = Dependencies {
             log: Some(log),
             connector: Connector::over(dial),
             peers: vec![PeerSource::Streams(peers)],
             client_address: Address::Port("0.0.0.0:0".to_owned()),
         };
-        member(options, world, Consensus::of_caller()).await
+        start_member(options, dependencies, ConsensusRuntime::from_current()).await
     }
 }
 
@@ -220,64 +222,84 @@ struct Dependencies {
     client_address: Address,
 }
 
-async fn member(
+async fn start_member(
     options: Options,
-    world: Dependencies,
-    runtime: Consensus,
+    dependencies: Dependencies,
+    runtime: ConsensusRuntime,
 ) -> Result<Handle, StartError> {
-    create(&options.data_dir)?;
+    create_directory(&options.data_dir)?;
     super::quarantine::check(&options)?;
     if identity::read(&options.data_dir)?.is_none() {
         let options = options.clone();
-        let taken = crate::blocking::run(move || crate::backup::take_over(&options)).await;
-        taken
+        let migrated = crate::blocking::run(move || crate::backup::take_over(&options)).await;
+        migrated
             .map_err(|error| StartError::Raft(error.to_string()))?
             .map_err(|error| StartError::TakeOver(Box::new(error)))?;
     }
-    let known = identity::read(&options.data_dir)?;
-    let is_new = known.is_none();
-    let begin = match known {
-        Some(known) => identity::again(&options, known),
-        None if identity::joins(&options) => {
-            join::identity(&options, world.connector.clone()).await?
+    let stored = identity::read(&options.data_dir)?;
+    let is_new = stored.is_none();
+    let identity = match stored {
+        Some(stored) => identity::for_restart(&options, stored),
+        None if identity::is_joining(&options) => {
+            join::fetch_identity(&options, dependencies.connector.clone()).await?
         }
-        None => identity::of_new(&options)?,
+        None => identity::for_new_cluster(&options)?,
     };
     let budget = Arc::new(Budget::new(options.rocksdb_bytes));
-    let members = begin.members.clone();
-    let peers = world.peers;
-    let opening =
-        crate::blocking::run(files(&options, &begin, world.log, budget.clone(), runtime.handle()));
+    let members = identity.members.clone();
+    let peers = dependencies.peers;
+    let opening = crate::blocking::run(open_files(
+        &options,
+        &identity,
+        dependencies.log,
+        budget.clone(),
+        runtime.handle(),
+    ));
     let allowed = async {
-        if is_new { join::refuse_known(&options, &begin, &world.connector).await } else { Ok(()) }
+        if is_new {
+            join::reject_if_bootstrapped(&options, &identity, &dependencies.connector).await
+        } else {
+            Ok(())
+        }
     };
     let (allowed, files) = tokio::join!(allowed, opening);
     allowed?;
     let files = files.map_err(|error| StartError::Raft(error.to_string()))??;
-    let parts = Parts { files, connector: world.connector, client_address: world.client_address };
-    let opening = open(options, begin, parts, runtime.handle());
+    let parts = CoreParts {
+        files,
+        connector: dependencies.connector,
+        client_address: dependencies.client_address,
+    };
+    let opening = build_core(options, identity, parts, runtime.handle());
     let opened = crate::blocking::run(opening).await;
     let (core, queues) = opened.map_err(|error| StartError::Raft(error.to_string()))??;
     // Create all consensus components on the consensus runtime, so that their tasks never run on
     // another runtime.
-    let consensus = runtime.handle().spawn(consensus(core.clone(), members, queues, peers, budget));
+    let consensus =
+        runtime.handle().spawn(start_consensus(core.clone(), members, queues, peers, budget));
     let joined = consensus.await.map_err(|error| StartError::Raft(error.to_string()))?;
     if let Err(error) = joined {
         core.stop.cancel();
         return Err(error);
     }
-    let is_odd = core.options.initial_corrupt_check && super::corruption::is_odd(&core).await;
+    let is_outlier =
+        core.options.initial_corrupt_check && super::corruption::is_outlier(&core).await;
     let handle = Handle::new(core, runtime);
-    if is_odd {
+    if is_outlier {
         handle.shutdown().await;
         return Err(StartError::Inconsistent);
     }
     Ok(handle)
 }
 
+struct PeerListener {
+    socket: Bound,
+    tls: bool,
+}
+
 /// The bound peer and client sockets.
 struct Listeners {
-    peers: Vec<(Bound, bool)>,
+    peers: Vec<PeerListener>,
     clients: Vec<crate::etcd::Listener>,
     client_address: Address,
 }
@@ -285,26 +307,26 @@ struct Listeners {
 impl Listeners {
     async fn bind(options: &Options) -> Result<Self, StartError> {
         let mut peers = Vec::new();
-        for place in &options.listen_peer {
-            peers.push((bind("peers", &place.address).await?, place.tls));
+        for url in &options.listen_peer {
+            peers.push(PeerListener { socket: bind("peers", &url.address).await?, tls: url.tls });
         }
-        let serves = |places: &[EndpointUrl], serves: Serves| {
-            places.iter().map(move |place| (place.clone(), serves)).collect::<Vec<_>>()
+        let serves = |urls: &[EndpointUrl], serves: Serves| {
+            urls.iter().map(move |url| (url.clone(), serves)).collect::<Vec<_>>()
         };
         let first =
             if options.listen_client_http.is_empty() { Serves::Everything } else { Serves::Grpc };
-        let wanted = [
+        let requested = [
             serves(&options.listen_client, first),
             serves(&options.listen_client_http, Serves::Http),
             serves(&options.listen_metrics, Serves::Metrics),
         ];
         let mut clients = Vec::new();
-        for ListenerSpec { address, serves, tls, clear } in
-            merge_listeners(wanted.into_iter().flatten())
+        for ListenerSpec { address, serves, tls, plaintext } in
+            merge_listeners(requested.into_iter().flatten())
         {
             let bound = bind("clients", &address).await?;
             let socket = bound.listen().map_err(io("cannot listen for clients"))?;
-            clients.push(crate::etcd::Listener { socket, tls, clear, serves });
+            clients.push(crate::etcd::Listener { socket, tls, clear: plaintext, serves });
         }
         let first = clients
             .first()
@@ -320,36 +342,43 @@ struct ListenerSpec {
     address: Address,
     serves: Serves,
     tls: bool,
-    clear: bool,
+    plaintext: bool,
 }
 
 /// Merges `http` and `https` URLs on the same port into one listener, as etcd does.
-fn merge_listeners(places: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<ListenerSpec> {
-    let mut all: Vec<ListenerSpec> = Vec::new();
-    for (EndpointUrl { address, tls }, serves) in places {
-        let same = all.iter_mut().find(|known| known.address == address && known.serves == serves);
-        match same.filter(|known| {
-            matches!(known.address, Address::Port(_)) && known.tls != tls && known.clear == tls
+fn merge_listeners(urls: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<ListenerSpec> {
+    let mut listeners: Vec<ListenerSpec> = Vec::new();
+    for (EndpointUrl { address, tls }, serves) in urls {
+        let same = listeners
+            .iter_mut()
+            .find(|listener| listener.address == address && listener.serves == serves);
+        match same.filter(|listener| {
+            matches!(listener.address, Address::Port(_))
+                && listener.tls != tls
+                && listener.plaintext == tls
         }) {
-            Some(known) => (known.tls, known.clear) = (true, true),
-            None => all.push(ListenerSpec { address, serves, tls, clear: !tls }),
+            Some(listener) => {
+                listener.tls = true;
+                listener.plaintext = true;
+            }
+            None => listeners.push(ListenerSpec { address, serves, tls, plaintext: !tls }),
         }
     }
-    all
+    listeners
 }
 
-async fn bind(whom: &'static str, address: &Address) -> Result<Bound, StartError> {
-    Bound::to(address).await.map_err(|source| StartError::Listen {
-        whom,
+async fn bind(purpose: &'static str, address: &Address) -> Result<Bound, StartError> {
+    Bound::bind(address).await.map_err(|source| StartError::Listen {
+        whom: purpose,
         address: address.clone(),
         source,
     })
 }
 
-type Opened = Result<(Arc<Core>, Queues), StartError>;
+type OpenResult = Result<(Arc<Core>, Queues), StartError>;
 
 /// The opened log and state, with their metrics.
-struct Files {
+struct OpenedFiles {
     log: LogStore,
     state: Arc<State>,
     metrics: Arc<Metrics>,
@@ -357,15 +386,15 @@ struct Files {
 
 /// Opens the log and the state. Does not record the member as bootstrapped, because the bootstrap
 /// may still be rejected. Blocks on disk I/O.
-fn files(
+fn open_files(
     options: &Options,
-    begin: &Begin,
+    identity: &Identity,
     log: Option<Arc<dyn Device>>,
     budget: Arc<Budget>,
     runtime: tokio::runtime::Handle,
-) -> impl FnOnce() -> Result<Files, StartError> + Send + 'static {
+) -> impl FnOnce() -> Result<OpenedFiles, StartError> + Send + 'static {
     let options = options.clone();
-    let identity = Identity { cluster_id: begin.cluster_id, member_id: begin.member_id };
+    let ids = HeaderIds { cluster_id: identity.cluster_id, member_id: identity.member_id };
     move || {
         // Run the log writer on the consensus runtime, regardless of the caller's runtime.
         let _entered = runtime.enter();
@@ -373,65 +402,66 @@ fn files(
         let tokens = Tokens::new(&options.auth_token, options.auth_token_ttl);
         let tokens = Arc::new(tokens.map_err(|error| StartError::Options(error.to_string()))?);
         let log = match log {
-            Some(device) => LogStore::over(device, metrics.clone())?,
+            Some(device) => LogStore::with_device(device, metrics.clone())?,
             None => open_log(&options, &metrics)?,
         };
         let state_dir = options.data_dir.join("state");
         let state = Arc::new(retry_while_locked(|| {
-            State::open(&state_dir, identity, budget.clone(), tokens.clone())
+            State::open(&state_dir, ids, budget.clone(), tokens.clone())
         })?);
-        state.keep_to(options.log_version)?;
-        Ok(Files { log, state, metrics })
+        state.limit_log_version(options.log_version)?;
+        Ok(OpenedFiles { log, state, metrics })
     }
 }
 
 /// Opens the log, checking that it belongs to this member. Blocks.
 fn open_log(options: &Options, metrics: &Arc<Metrics>) -> Result<LogStore, StartError> {
     let log_dir = options.log_dir.clone().unwrap_or_else(|| options.data_dir.join("log"));
-    let has_had_one = identity::has_had_log(&options.data_dir);
-    if has_had_one && LogStore::is_missing(&log_dir) && !options.force_new_cluster {
+    let has_had_log = identity::has_had_log(&options.data_dir);
+    if has_had_log && LogStore::is_missing(&log_dir) && !options.force_new_cluster {
         return Err(StartError::LogLost(log_dir));
     }
-    create(&log_dir)?;
+    create_directory(&log_dir)?;
     let log = retry_while_locked(|| LogStore::open(&log_dir, metrics.clone()))?;
     // Only a separate log directory can outlive the member's data directory.
-    if !has_had_one && options.log_dir.is_some() && log.has_vote() {
+    if !has_had_log && options.log_dir.is_some() && log.has_vote() {
         return Err(StartError::LogOfAnother(log_dir));
     }
     Ok(log)
 }
 
 /// Inputs for building `Core`.
-struct Parts {
-    files: Files,
+struct CoreParts {
+    files: OpenedFiles,
     connector: Connector,
     client_address: Address,
 }
 
 /// Persists the member's identity and builds `Core`. Blocks on disk I/O.
-fn open(
+fn build_core(
     options: Options,
-    begin: Begin,
-    parts: Parts,
+    identity: Identity,
+    parts: CoreParts,
     runtime: tokio::runtime::Handle,
-) -> impl FnOnce() -> Opened + Send + 'static {
+) -> impl FnOnce() -> OpenResult + Send + 'static {
     move || {
-        let Parts { files: Files { log, state, metrics }, connector, client_address } = parts;
+        let CoreParts { files: OpenedFiles { log, state, metrics }, connector, client_address } =
+            parts;
         let entered = runtime.enter();
-        let Begin { cluster_id, member_id, .. } = begin;
-        let identity = Identity { cluster_id, member_id };
+        let Identity { cluster_id, member_id, .. } = identity;
+        let ids = HeaderIds { cluster_id, member_id };
         let is_new = identity::read(&options.data_dir)?.is_none();
         match is_new {
-            true if begin.members.is_empty() => identity::write(&options.data_dir, &begin)?,
-            true => identity::begin(&options.data_dir, &begin)?,
+            true if identity.members.is_empty() => identity::write(&options.data_dir, &identity)?,
+            true => identity::begin_bootstrap(&options.data_dir, &identity)?,
             false => {}
         }
         if !identity::has_had_log(&options.data_dir) {
-            identity::note_log(&options.data_dir)?;
+            identity::mark_has_log(&options.data_dir)?;
         }
-        let transcript = transcript(&options, identity, is_new, &log, &state);
+        let wal_mirror = open_wal_mirror(&options, ids, is_new, &log, &state);
         if options.force_new_cluster {
-            force_new_cluster::go_on_alone(&options, member_id, &log, &state)?;
+            force_new_cluster::become_only_member(&options, member_id, &log, &state)?;
         }
         drop(entered);
         let removed = CancellationToken::new();
@@ -457,7 +487,7 @@ fn open(
             network,
             reachable: Reachable::default(),
             changing: tokio::sync::Mutex::new(()),
-            callers: Callers::default(),
+            callers: InboundContacts::default(),
             heard: LeaderContact::default(),
             leader: watch::Sender::new(None),
             leadership: watch::Sender::new(Leadership { member_id, leader_id: None, term: 0 }),
@@ -469,14 +499,14 @@ fn open(
             listeners: TaskTracker::new(),
             runtime,
         };
-        Ok((Arc::new(core), Queues { proposals, confirmations, transcript }))
+        Ok((Arc::new(core), Queues { proposals, confirmations, wal_mirror }))
     }
 }
 
 /// Opens the WAL mirror. Only etcd's tools read it, so a failure does not prevent startup. Blocks.
-fn transcript(
+fn open_wal_mirror(
     options: &Options,
-    identity: Identity,
+    ids: HeaderIds,
     is_new: bool,
     log: &LogStore,
     state: &State,
@@ -485,19 +515,18 @@ fn transcript(
     // directory instead of the data directory.
     let segments_max = options.transcript.filter(|_| options.log_dir.is_none())?;
     let open = || {
-        let Some(mut transcript) =
-            WalMirror::open(&options.data_dir, identity, is_new, segments_max)?
+        let Some(mut wal_mirror) = WalMirror::open(&options.data_dir, ids, is_new, segments_max)?
         else {
             return Ok(None);
         };
         let applied = state.applied().0.map_or(0, |applied| applied.index + 1);
         let completed =
-            transcript.complete(log.begin(), applied, |from, upto| log.read(from, upto));
+            wal_mirror.complete(log.first_index(), applied, |from, upto| log.read(from, upto));
         if completed.is_err() {
-            transcript.remove();
+            wal_mirror.remove();
             return completed.map(|()| None);
         }
-        Ok(Some(transcript))
+        Ok(Some(wal_mirror))
     };
     open().unwrap_or_else(|error: std::io::Error| {
         tracing::warn!(%error, "cannot open the etcd-format WAL mirror");
@@ -507,11 +536,11 @@ fn transcript(
 
 /// Timeout for acquiring file locks: a member that just stopped holds them until its in-flight
 /// reads finish.
-const FILES_FREE_WITHIN: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retries `open` while a previous member still holds the file lock. Blocks.
 fn retry_while_locked<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) -> Result<T, E> {
-    let deadline = Instant::now() + FILES_FREE_WITHIN;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match open() {
             Err(error) if is_locked(&error) && Instant::now() < deadline => {
@@ -532,8 +561,9 @@ fn is_locked(error: &dyn std::error::Error) -> bool {
     std::iter::successors(Some(error), |error| error.source()).any(|error| lock(error.to_string()))
 }
 
-fn create(data_dir: &Path) -> Result<(), StartError> {
-    crate::directory::make(data_dir).map_err(io(format!("cannot create {}", data_dir.display())))
+fn create_directory(data_dir: &Path) -> Result<(), StartError> {
+    crate::directory::create_durably(data_dir)
+        .map_err(io(format!("cannot create {}", data_dir.display())))
 }
 
 #[cfg(test)]
@@ -542,20 +572,19 @@ mod tests {
 
     #[test]
     fn tls_and_plaintext_urls_on_one_port_share_a_listener() {
-        let place = |port: &str, tls| {
+        let url = |port: &str, tls| {
             (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything)
         };
-        let spoken = |port: &str, tls, clear| ListenerSpec {
+        let transports = |port: &str, tls, plaintext| ListenerSpec {
             address: Address::Port(port.to_owned()),
             serves: Serves::Everything,
             tls,
-            clear,
+            plaintext,
         };
-        let all = merge_listeners(
-            [place("a:1", false), place("a:2", true), place("a:1", true)].into_iter(),
-        );
-        assert_eq!(all, [spoken("a:1", true, true), spoken("a:2", true, false)]);
-        let twice = merge_listeners([place("a:1", true), place("a:1", true)].into_iter());
+        let listeners =
+            merge_listeners([url("a:1", false), url("a:2", true), url("a:1", true)].into_iter());
+        assert_eq!(listeners, [transports("a:1", true, true), transports("a:2", true, false)]);
+        let twice = merge_listeners([url("a:1", true), url("a:1", true)].into_iter());
         assert_eq!(twice.len(), 2, "duplicate URLs are not merged, so the second bind fails");
     }
 }

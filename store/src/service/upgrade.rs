@@ -15,7 +15,7 @@ use crate::log_version::{self, LogVersion};
 /// Poll interval while the cluster's log version is older than this member's.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for querying a member's log version.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the cluster reaches this member's log version, publishing `attributes` under each
 /// leader.
@@ -39,21 +39,23 @@ pub async fn run(core: &Core, attributes: wire_pb::Attributes) {
 /// Raises the cluster's log version if this member is the leader and all members, including
 /// learners, support a newer one.
 pub async fn raise(core: &Core) {
-    let leader = core.leader().filter(|leader| leader.node_id == core.member_id);
-    let (Some(leader), Ok(membership)) = (leader, core.membership()) else { return };
+    let Some(leader) = core.leader().filter(|leader| leader.node_id == core.member_id) else {
+        return;
+    };
+    let Ok(membership) = core.membership() else { return };
     let members: Vec<u64> = membership.membership().nodes().map(|(id, _)| *id).collect();
     let cluster = core.state.versions().cluster;
     let published = |id: &u64| {
-        core.state.attributes(*id).map(|attributes| LogVersion::of(attributes.log_version))
+        core.state.attributes(*id).map(|attributes| LogVersion::from_wire(attributes.log_version))
     };
-    let mut known: Vec<_> = members.iter().map(published).collect();
-    if log_version::next(cluster, &known).is_none() {
+    let mut versions: Vec<_> = members.iter().map(published).collect();
+    if log_version::upgrade_target(cluster, &versions).is_none() {
         return;
     }
     // Also query the running members. A member may have been downgraded since it published its
     // version, and would stop if the cluster's version were raised.
-    known.extend(join_all(members.iter().map(|id| running(core, *id))).await);
-    let Some(next) = log_version::next(cluster, &known) else { return };
+    versions.extend(join_all(members.iter().map(|id| query_version(core, *id))).await);
+    let Some(next) = log_version::upgrade_target(cluster, &versions) else { return };
     let operation = Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version: next.number() });
     if let Err(error) = propose::submit_under(core, leader, operation).await {
         tracing::debug!(%error, "cannot raise the log version yet");
@@ -62,15 +64,15 @@ pub async fn raise(core: &Core) {
 
 /// Queries the newest log version that a running member supports. Returns `None` if the query
 /// fails.
-async fn running(core: &Core, member: u64) -> Option<LogVersion> {
+async fn query_version(core: &Core, member: u64) -> Option<LogVersion> {
     if member == core.member_id {
         return Some(core.options.log_version);
     }
-    let mut peer = core.peer_of(member).ok()?;
-    let answer =
-        tokio::time::timeout(ANSWER_TIMEOUT, peer.log_version(wire_pb::LogVersionRequest {}))
+    let mut peer = core.peer_client(member).ok()?;
+    let response =
+        tokio::time::timeout(RESPONSE_TIMEOUT, peer.log_version(wire_pb::LogVersionRequest {}))
             .await
             .ok()?
             .ok()?;
-    Some(LogVersion::of(answer.into_inner().version))
+    Some(LogVersion::from_wire(response.into_inner().version))
 }

@@ -12,7 +12,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
-use crate::fail_points::{all, set, set_all};
+use crate::fail_points::{list, set, set_all};
 
 /// Request body limit, well above any valid request.
 const BODY_BYTES_MAX: usize = 4096;
@@ -56,9 +56,9 @@ fn route(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
     };
     match *method {
         Method::GET if name.is_empty() => {
-            (StatusCode::OK, all().map(|(name, term)| format!("{name}={term}\n")).collect())
+            (StatusCode::OK, list().map(|(name, term)| format!("{name}={term}\n")).collect())
         }
-        Method::GET => match all().find(|(known, _)| *known == name) {
+        Method::GET => match list().find(|(known, _)| *known == name) {
             Some((_, term)) => (StatusCode::OK, format!("{term}\n")),
             None => (StatusCode::NOT_FOUND, format!("there is no fail point {name}\n")),
         },

@@ -31,7 +31,7 @@ impl Discovery {
             tracing::warn!("discovery token ignored since a cluster has already been initialized");
             return Ok(());
         }
-        let own = identity::of_new(options)?.member_id;
+        let own = identity::for_new_cluster(options)?.member_id;
         let members: Vec<String> =
             options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
         let remote = Remote::new(&self.urls, &self.files).context("--discovery-endpoints")?;

@@ -15,10 +15,10 @@ use super::database::{
     APPLIED, COMPACTED, Database, KEYS, LEASES, Lease, MEMBERSHIP, META, Memory, RESTORED,
     REVISION, REVISIONS, Size, StateError,
 };
-use super::fingerprint::{Recorder, Step};
-use super::history::Recent;
+use super::fingerprint::{EntryDelta, Recorder};
+use super::history::RecentChanges;
 use super::keys;
-use super::view::{self, Found, Newest, Overlay, Pending, Wanted};
+use super::view::{self, LatestReader, Overlay, Pending, ScanOptions, ScanResult};
 use crate::auth::Caller;
 use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
@@ -28,9 +28,13 @@ use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::raft::types::{Entry, Payload, StoredMembership, payload_bytes};
 use crate::raft::wire;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::AppliedProposal as Decided;
+
 /// Number of revisions that a restored store skips if the clock-derived revision does not exceed
 /// the snapshot's revision.
-const BUMP: i64 = 1_000_000_000;
+const REVISION_BUMP: i64 = 1_000_000_000;
 
 /// The result of a successful proposal.
 #[derive(Clone, Debug)]
@@ -51,7 +55,7 @@ pub enum Outcome {
 
 /// The result of one proposal, addressed to its proposer.
 #[derive(Debug)]
-pub struct Decided {
+pub struct AppliedProposal {
     /// ID of the proposing member.
     pub proposer: u64,
     /// The proposer's sequence number for the proposal.
@@ -79,7 +83,7 @@ pub struct Change {
 #[derive(Debug, Default)]
 pub struct Applied {
     /// Results, in order.
-    pub decided: Vec<Decided>,
+    pub decided: Vec<AppliedProposal>,
     /// Events, in order.
     pub changes: Vec<Change>,
     /// Whether the key history was logically compacted.
@@ -96,7 +100,7 @@ pub struct Applied {
 pub fn apply(
     database: &Database,
     memory: &mut Memory,
-    recent: &Recent,
+    recent: &RecentChanges,
     entries: Vec<Entry>,
 ) -> Result<Applied, StateError> {
     apply_recording(database, memory, recent, entries).map(|(applied, _)| applied)
@@ -106,23 +110,23 @@ pub fn apply(
 pub(super) fn apply_recording(
     database: &Database,
     memory: &mut Memory,
-    recent: &Recent,
+    recent: &RecentChanges,
     entries: Vec<Entry>,
-) -> Result<(Applied, Vec<Step>), StateError> {
+) -> Result<(Applied, Vec<EntryDelta>), StateError> {
     // Every key is stored twice; other record overhead is small compared with the value.
     let bytes = entries.iter().map(payload_bytes).sum::<usize>();
     let mut writer =
         Writer::new(database, memory, recent, WriteBatch::with_capacity_bytes(bytes + bytes / 2))?;
     for entry in entries {
-        writer.entry(entry)?;
+        writer.apply_entry(entry)?;
     }
-    let steps = writer.recorder.take();
+    let deltas = writer.recorder.take();
     let applied = if writer.overlay.len() > IN_PLACE_KEYS_MAX {
-        crate::blocking::here(|| writer.finish())
+        crate::blocking::run_in_place(|| writer.finish())
     } else {
         writer.finish()
     };
-    Ok((applied?, steps))
+    Ok((applied?, deltas))
 }
 
 /// Writes a membership directly, without a log entry.
@@ -144,8 +148,8 @@ pub(super) struct Writer<'a> {
     pub(super) database: &'a Database,
     pub(super) memory: &'a mut Memory,
     pub(super) overlay: Overlay,
-    recent: &'a Recent,
-    newest: Newest<'a>,
+    recent: &'a RecentChanges,
+    latest_reader: LatestReader<'a>,
     families: Families<'a>,
     batch: WriteBatch,
     /// Reusable buffer for encoding records.
@@ -153,7 +157,7 @@ pub(super) struct Writer<'a> {
     /// Log index of the entry being applied.
     index: u64,
     /// Net change in key count and stored bytes.
-    growth: Size,
+    size_delta: Size,
     events: Vec<Event>,
     /// Total size of the deleted values in the current proposal's events.
     pub(super) removed_bytes: usize,
@@ -172,7 +176,7 @@ impl<'a> Writer<'a> {
     fn new(
         database: &'a Database,
         memory: &'a mut Memory,
-        recent: &'a Recent,
+        recent: &'a RecentChanges,
         batch: WriteBatch,
     ) -> Result<Self, StateError> {
         let families = Families {
@@ -186,12 +190,12 @@ impl<'a> Writer<'a> {
             memory,
             overlay: BTreeMap::new(),
             recent,
-            newest: Newest::new(database),
+            latest_reader: LatestReader::new(database),
             families,
             batch,
             record: Vec::new(),
             index: 0,
-            growth: Size::default(),
+            size_delta: Size::default(),
             events: Vec::new(),
             removed_bytes: 0,
             applied: Applied::default(),
@@ -199,7 +203,7 @@ impl<'a> Writer<'a> {
         })
     }
 
-    fn entry(&mut self, entry: Entry) -> Result<(), StateError> {
+    fn apply_entry(&mut self, entry: Entry) -> Result<(), StateError> {
         let log_id = entry.log_id;
         // A snapshot can be newer than its metadata, so it may already contain this entry.
         if self.memory.applied.is_some_and(|applied| applied.index >= log_id.index) {
@@ -209,7 +213,7 @@ impl<'a> Writer<'a> {
         match entry.payload {
             Payload::Blank => {}
             Payload::Membership(membership) => {
-                self.note_removed(&membership);
+                self.record_removed(&membership);
                 self.memory.membership = StoredMembership::new(Some(log_id), membership);
                 let stored = wire::stored_membership(&self.memory.membership).encode_to_vec();
                 self.put_meta(MEMBERSHIP, stored);
@@ -220,7 +224,7 @@ impl<'a> Writer<'a> {
                 self.applied.decided.reserve(batch.proposals.len());
                 self.applied.changes.reserve(batch.proposals.len());
                 for proposal in batch.proposals {
-                    self.proposal(proposal, log_id.leader_id.term)?;
+                    self.apply_proposal(proposal, log_id.leader_id.term)?;
                 }
             }
         }
@@ -229,7 +233,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    fn proposal(&mut self, proposal: wire_pb::Proposal, term: u64) -> Result<(), StateError> {
+    fn apply_proposal(&mut self, proposal: wire_pb::Proposal, term: u64) -> Result<(), StateError> {
         let caller = match &proposal.user {
             None => Caller::Trusted,
             Some(name) if name.is_empty() => Caller::Anonymous,
@@ -243,20 +247,20 @@ impl<'a> Writer<'a> {
             None | Some(Operation::Auth(wire_pb::AuthChange { change: None })) => {
                 return Err(TooOld::Operation(self.index).into());
             }
-            Some(operation) => match self.allowed(&caller, &operation) {
-                Ok(()) => self.operate(&caller, operation)?,
-                Err(refused) => Err(refused),
+            Some(operation) => match self.check_allowed(&caller, &operation) {
+                Ok(()) => self.execute(&caller, operation)?,
+                Err(error) => Err(error),
             },
         };
         if !self.events.is_empty() {
             self.memory.revision += 1;
             let events = std::mem::take(&mut self.events);
-            let is_whole = std::mem::take(&mut self.removed_bytes) <= RECENT_EVENTS_BYTES_MAX;
-            let change = Change { revision: self.memory.revision, events, is_whole };
-            self.recorder.change(&change);
+            let is_complete = std::mem::take(&mut self.removed_bytes) <= RECENT_EVENTS_BYTES_MAX;
+            let change = Change { revision: self.memory.revision, events, is_whole: is_complete };
+            self.recorder.record_change(&change);
             self.applied.changes.push(change);
         }
-        self.applied.decided.push(Decided {
+        self.applied.decided.push(AppliedProposal {
             proposer: proposal.proposer,
             number: proposal.number,
             term,
@@ -266,7 +270,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    fn operate(
+    fn execute(
         &mut self,
         caller: &Caller,
         operation: Operation,
@@ -287,13 +291,13 @@ impl<'a> Writer<'a> {
                 Ok(Outcome::Done)
             }
             Operation::Attributes(attributes) => {
-                self.attributes(attributes);
+                self.set_attributes(attributes);
                 Ok(Outcome::Done)
             }
-            Operation::Alarm(request) => Ok(Outcome::Alarms(self.alarm(request))),
-            Operation::Auth(request) => self.auth(caller, &request).map(|()| Outcome::Done),
+            Operation::Alarm(request) => Ok(Outcome::Alarms(self.update_alarm(request))),
+            Operation::Auth(request) => self.change_auth(caller, &request).map(|()| Outcome::Done),
             Operation::ClusterVersion(version) => {
-                self.cluster_version(version);
+                self.set_cluster_version(version);
                 Ok(Outcome::Done)
             }
             Operation::RaiseLogVersion(raise) => {
@@ -334,37 +338,42 @@ impl<'a> Writer<'a> {
         if let Some(found) = self.memory.lookups.get(key) {
             return Ok(found);
         }
-        let found =
-            self.newest.find(key, self.current_revision(), |found| view::owned(key, &found))?;
+        let found = self
+            .latest_reader
+            .find(key, self.current_revision(), |found| view::to_key_value(key, &found))?;
         self.memory.lookups.insert(key, found.as_ref());
         Ok(found)
     }
 
     /// Scans a key range as the current proposal sees it. Multi-key scans may block.
-    pub(super) fn scan(&mut self, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
-        if range.end == RangeEnd::Single && wanted.revision == self.current_revision() {
-            return Ok(Found::of_one(self.latest(&range.start)?, wanted.limit));
+    pub(super) fn scan(
+        &mut self,
+        range: &KeyRange,
+        options: ScanOptions,
+    ) -> Result<ScanResult, StateError> {
+        if range.end == RangeEnd::Single && options.revision == self.current_revision() {
+            return Ok(ScanResult::from_lookup(self.latest(&range.start)?, options.limit));
         }
-        crate::blocking::here(|| view::scan(self.database, &self.overlay, range, wanted))
+        crate::blocking::run_in_place(|| view::scan(self.database, &self.overlay, range, options))
     }
 
     /// Writes a version of a key; `version` 0 is a tombstone. If a transaction both deletes and
     /// puts a key, in either order, the writes merge into one event at the position of the first.
     pub(super) fn write(&mut self, kv: KeyValue, previous: Option<KeyValue>) {
-        self.memory.lookups.written(&kv);
+        self.memory.lookups.record_write(&kv);
         // Nearly every key has one version in a batch.
         let versions = self.overlay.entry(kv.key.clone()).or_insert_with(|| Vec::with_capacity(1));
         let replaced = versions.pop_if(|pending| pending.kv.mod_revision == kv.mod_revision);
-        let place = replaced.as_ref().map_or(self.events.len(), |replaced| replaced.place);
-        versions.push(Pending { kv: kv.clone(), place });
+        let sub_revision = replaced.as_ref().map_or(self.events.len(), |replaced| replaced.place);
+        versions.push(Pending { kv: kv.clone(), place: sub_revision });
         if let Some(replaced) = replaced {
             keys::write_record(&replaced.kv, 0, &mut self.record);
-            self.growth.bytes -= keys::weight(&kv.key, &self.record);
+            self.size_delta.bytes -= keys::stored_bytes(&kv.key, &self.record);
         }
-        let row = u32::try_from(place).unwrap_or(u32::MAX);
+        let row = u32::try_from(sub_revision).unwrap_or(u32::MAX);
         keys::write_record(&kv, row, &mut self.record);
-        self.growth.bytes += keys::weight(&kv.key, &self.record);
-        self.growth.keys += i64::from(kv.version > 0) - i64::from(previous.is_some());
+        self.size_delta.bytes += keys::stored_bytes(&kv.key, &self.record);
+        self.size_delta.keys += i64::from(kv.version > 0) - i64::from(previous.is_some());
         self.batch.put_cf(
             &self.families.keys,
             keys::version(&kv.key, kv.mod_revision),
@@ -378,7 +387,7 @@ impl<'a> Writer<'a> {
         }
         let kind = if kv.version == 0 { EventType::Delete } else { EventType::Put };
         let event = Event { r#type: kind as i32, kv: Some(kv), prev_kv: previous };
-        if let Some(first) = self.events.get_mut(place) {
+        if let Some(first) = self.events.get_mut(sub_revision) {
             *first = Event { prev_kv: first.prev_kv.take(), ..event };
             return;
         }
@@ -413,15 +422,19 @@ impl<'a> Writer<'a> {
 
     fn lease_checkpoint(&mut self, request: &wire_pb::LeaseCheckpoint) {
         let is_bound = self.memory.versions.cluster >= LogVersion::BOUND_CHECKPOINTS;
-        for noted in &request.leases {
+        for checkpoint in &request.leases {
             if let Some(lease) = self
                 .memory
                 .leases
-                .get_mut(&noted.id)
-                .filter(|lease| !is_bound || lease.is_meant(noted.granted))
+                .get_mut(&checkpoint.id)
+                .filter(|lease| !is_bound || lease.matches_grant(checkpoint.granted))
             {
-                lease.remaining = noted.seconds;
-                self.batch.put_cf(&self.families.leases, keys::lease(noted.id), lease.record());
+                lease.remaining = checkpoint.seconds;
+                self.batch.put_cf(
+                    &self.families.leases,
+                    keys::lease(checkpoint.id),
+                    lease.record(),
+                );
             }
         }
     }
@@ -450,14 +463,16 @@ impl<'a> Writer<'a> {
     }
 
     /// Sets a restored store's revision to the clock-derived `revision`. If that does not exceed
-    /// the snapshot's revision, adds `BUMP` to the snapshot's revision instead. Earlier history is
-    /// marked compacted, so that clients with revisions from before the restore must relist.
+    /// the snapshot's revision, adds `REVISION_BUMP` to the snapshot's revision instead. Earlier
+    /// history is marked compacted, so that clients with revisions from before the restore must
+    /// relist.
     fn first_revision(&mut self, revision: i64) {
         if !std::mem::take(&mut self.memory.is_restored) {
             return;
         }
         let last = self.memory.revision;
-        self.memory.revision = if revision > last { revision } else { last.saturating_add(BUMP) };
+        self.memory.revision =
+            if revision > last { revision } else { last.saturating_add(REVISION_BUMP) };
         self.memory.compacted = self.memory.revision;
         self.applied.compacted = true;
         self.put_meta(RESTORED, vec![]);
@@ -473,12 +488,12 @@ impl<'a> Writer<'a> {
         }
         if !self.applied.changes.is_empty() {
             self.batch.put_cf(&self.families.meta, REVISION, self.memory.revision.to_be_bytes());
-            fail_points::reach_locked(FailPoint::BeforeVisible);
+            fail_points::evaluate_locked(FailPoint::BeforeVisible);
         }
-        fail_points::reach(FailPoint::BeforeCommit);
-        self.database.write_counted(self.batch, self.growth)?;
-        super::counting::note(self.database, &self.applied.changes);
-        fail_points::reach(FailPoint::AfterCommit);
+        fail_points::evaluate(FailPoint::BeforeCommit);
+        self.database.write_counted(self.batch, self.size_delta)?;
+        super::counting::record_changes(self.database, &self.applied.changes);
+        fail_points::evaluate(FailPoint::AfterCommit);
         Ok(self.applied)
     }
 }

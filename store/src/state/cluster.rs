@@ -17,29 +17,33 @@ use crate::raft::types::Membership;
 
 impl Writer<'_> {
     /// Checks that the active alarms and the caller's permissions allow an operation.
-    pub(super) fn allowed(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
+    pub(super) fn check_allowed(
+        &self,
+        caller: &Caller,
+        operation: &Operation,
+    ) -> Result<(), Error> {
         use Operation::{Compact, DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
-        let about_keys = matches!(
+        let is_key_operation = matches!(
             operation,
             Put(_) | DeleteRange(_) | Txn(_) | Compact(_) | LeaseGrant(_) | LeaseRevoke(_)
         );
-        if about_keys && self.memory.alarmed(pb::AlarmType::Corrupt) {
+        if is_key_operation && self.memory.has_alarm(pb::AlarmType::Corrupt) {
             return Err(Error::Corrupt);
         }
-        self.permitted(caller, operation)?;
-        let takes_room = match operation {
+        self.authorize(caller, operation)?;
+        let uses_space = match operation {
             Put(_) | LeaseGrant(_) => true,
-            Txn(request) => puts(request),
+            Txn(request) => has_put(request),
             _ => false,
         };
-        if takes_room && self.memory.alarmed(pb::AlarmType::Nospace) {
+        if uses_space && self.memory.has_alarm(pb::AlarmType::Nospace) {
             Err(Error::NoSpace)
         } else {
             Ok(())
         }
     }
 
-    fn permitted(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
+    fn authorize(&self, caller: &Caller, operation: &Operation) -> Result<(), Error> {
         let auth = &self.memory.auth;
         if !auth.enabled || *caller == Caller::Trusted {
             return Ok(());
@@ -53,7 +57,7 @@ impl Writer<'_> {
             Operation::Txn(request) => {
                 auth.txn(caller, request)?;
                 let mut leases = BTreeSet::new();
-                attached(request, &mut leases);
+                collect_leases(request, &mut leases);
                 leases.into_iter().try_for_each(|lease| self.may_attach(auth, caller, lease))
             }
             Operation::LeaseRevoke(request) => {
@@ -86,14 +90,14 @@ impl Writer<'_> {
     }
 
     /// Stores a member's published attributes.
-    pub(super) fn attributes(&mut self, attributes: wire_pb::Attributes) {
+    pub(super) fn set_attributes(&mut self, attributes: wire_pb::Attributes) {
         self.put_meta(&member_key(ATTRIBUTES, attributes.member_id), attributes.encode_to_vec());
         self.memory.attributes.insert(attributes.member_id, attributes);
     }
 
     /// Records the members that `next` removes, whose IDs can never rejoin, and clears their
     /// alarms.
-    pub(super) fn note_removed(&mut self, next: &Membership) {
+    pub(super) fn record_removed(&mut self, next: &Membership) {
         let before: Vec<u64> =
             self.memory.membership.membership().nodes().map(|(id, _)| *id).collect();
         let raised = self.memory.alarms.len();
@@ -117,9 +121,9 @@ impl Writer<'_> {
     }
 
     /// Raises or clears an alarm and returns the affected alarms.
-    pub(super) fn alarm(&mut self, request: pb::AlarmRequest) -> Vec<pb::AlarmMember> {
+    pub(super) fn update_alarm(&mut self, request: pb::AlarmRequest) -> Vec<pb::AlarmMember> {
         let alarm = pb::AlarmMember { member_id: request.member_id, alarm: request.alarm };
-        let concerned = match request.action() {
+        let affected = match request.action() {
             AlarmAction::Get => return vec![],
             // Ignore an alarm that was proposed before its member was removed but is applied
             // afterwards.
@@ -138,17 +142,17 @@ impl Writer<'_> {
             AlarmAction::Deactivate => return vec![],
         };
         self.put_alarms();
-        concerned
+        affected
     }
 
     /// Stores the API version that all members serve.
-    pub(super) fn cluster_version(&mut self, version: wire_pb::ClusterVersion) {
+    pub(super) fn set_cluster_version(&mut self, version: wire_pb::ClusterVersion) {
         self.put_meta(CLUSTER_VERSION, version.encode_to_vec());
         self.memory.cluster_version = version;
     }
 
     /// Changes users, roles or permissions.
-    pub(super) fn auth(
+    pub(super) fn change_auth(
         &mut self,
         caller: &Caller,
         request: &wire_pb::AuthChange,
@@ -160,9 +164,9 @@ impl Writer<'_> {
             Change::Token(token) => {
                 self.applied.tokens.push((token.user.clone(), token.token.clone()))
             }
-            Change::Disable(_) => self.end_tokens(None),
-            Change::UserDelete(request) => self.end_tokens(Some(&request.name)),
-            Change::UserChangePassword(request) => self.end_tokens(Some(&request.name)),
+            Change::Disable(_) => self.invalidate_tokens(None),
+            Change::UserDelete(request) => self.invalidate_tokens(Some(&request.name)),
+            Change::UserChangePassword(request) => self.invalidate_tokens(Some(&request.name)),
             _ => {}
         }
         if next != *self.memory.auth {
@@ -175,7 +179,7 @@ impl Writer<'_> {
 
     /// Invalidates the tokens of `user`, or of all users if `None`. Includes tokens that were
     /// issued earlier in this batch and are not registered yet.
-    fn end_tokens(&mut self, user: Option<&str>) {
+    fn invalidate_tokens(&mut self, user: Option<&str>) {
         self.applied.tokens.retain(|(name, _)| user.is_some_and(|user| name != user));
         self.applied.tokens_over.push(user.map(str::to_owned));
     }
@@ -191,20 +195,20 @@ pub fn alarms(raised: &std::collections::BTreeSet<(i32, u64)>) -> Vec<pb::AlarmM
 }
 
 /// The leases that a transaction might attach keys to.
-fn attached(request: &pb::TxnRequest, leases: &mut BTreeSet<i64>) {
+fn collect_leases(request: &pb::TxnRequest, leases: &mut BTreeSet<i64>) {
     for operation in request.success.iter().chain(&request.failure) {
         match &operation.request {
             Some(Request::RequestPut(put)) => drop(leases.insert(put.lease)),
-            Some(Request::RequestTxn(nested)) => attached(nested, leases),
+            Some(Request::RequestTxn(nested)) => collect_leases(nested, leases),
             _ => {}
         }
     }
 }
 
-fn puts(request: &pb::TxnRequest) -> bool {
+fn has_put(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
         Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(nested)) => puts(nested),
+        Some(Request::RequestTxn(nested)) => has_put(nested),
         _ => false,
     })
 }
@@ -219,7 +223,7 @@ fn member_key(prefix: &[u8], member: u64) -> Vec<u8> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
 
     #[test]
     fn password_change_invalidates_token_issued_in_same_batch() {
@@ -236,13 +240,13 @@ mod tests {
             }),
             token("u", "after"),
         ];
-        let mut real = Real::new();
-        let results = real.apply(
+        let mut store = TestState::new();
+        let results = store.apply(
             &changes.map(|change| Operation::Auth(wire_pb::AuthChange { change: Some(change) })),
         );
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         let counts = |token: &str| {
-            real.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok()
+            store.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok()
         };
         assert_eq!(["before", "other", "after"].map(counts), [false, true, true]);
     }

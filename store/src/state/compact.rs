@@ -12,13 +12,17 @@ use std::time::Duration;
 use rocksdb::{ReadOptions, WriteBatch};
 use tokio_util::sync::CancellationToken;
 
-use super::database::{CLEANED, Database, KEYS, META, REVISIONS, Size, StateError};
+use super::database::{Database, FINISHED_COMPACTION, KEYS, META, REVISIONS, Size, StateError};
 use super::keys;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{BATCH_SIZE as STEP, Throttle as Pace, delete_obsolete as clean};
+
 /// Default number of deletions per write batch.
-pub const STEP: usize = 500;
+pub const BATCH_SIZE: usize = 500;
 
 /// If at least this many versions of a key are deleted, the key is skipped for the rest of the run,
 /// because each rescan would have to step over all the deleted versions.
@@ -26,44 +30,44 @@ const HOT_KEY_VERSIONS: usize = 100;
 
 /// Throttling of physical compaction.
 #[derive(Clone, Debug)]
-pub struct Pace {
+pub struct Throttle {
     /// Number of deletions per write batch.
     pub step: usize,
-    /// Time between two steps.
+    /// Delay between two batches.
     pub pause: Duration,
     /// Stops the compaction early; the next run resumes it.
     pub stop: CancellationToken,
 }
 
-impl Default for Pace {
+impl Default for Throttle {
     fn default() -> Self {
-        Self { step: STEP, pause: Duration::ZERO, stop: CancellationToken::new() }
+        Self { step: BATCH_SIZE, pause: Duration::ZERO, stop: CancellationToken::new() }
     }
 }
 
-impl Pace {
-    /// Sleeps between steps and returns whether to continue. Blocks.
-    pub fn rest(&self) -> bool {
+impl Throttle {
+    /// Sleeps between batches and returns whether to continue. Blocks.
+    pub fn wait(&self) -> bool {
         if !self.pause.is_zero() {
-            let resting = tokio::time::timeout(self.pause, self.stop.cancelled());
-            drop(tokio::runtime::Handle::current().block_on(resting));
+            let sleep = tokio::time::timeout(self.pause, self.stop.cancelled());
+            drop(tokio::runtime::Handle::current().block_on(sleep));
         }
         !self.stop.is_cancelled()
     }
 }
 
-/// Deletes obsolete versions up to `compacted`, in batches of `step` deletions. Between batches,
-/// `rest` receives the number of versions deleted and returns whether to continue. Returns the
-/// number of versions that the final batch deleted, or `None` if there was nothing to do or `rest`
-/// stopped the run.
-pub fn clean(
+/// Deletes obsolete versions up to `compacted`, in batches of `batch_size` deletions. Between
+/// batches, `proceed` receives the number of versions deleted and returns whether to continue.
+/// Returns the number of versions that the final batch deleted, or `None` if there was nothing to
+/// do or `proceed` stopped the run.
+pub fn delete_obsolete(
     database: &Database,
     compacted: i64,
-    step: usize,
-    mut rest: impl FnMut(usize) -> bool,
+    batch_size: usize,
+    mut proceed: impl FnMut(usize) -> bool,
 ) -> Result<Option<usize>, StateError> {
-    let cleaned = database.number(CLEANED)?;
-    if cleaned >= compacted {
+    let finished = database.read_i64(FINISHED_COMPACTION)?;
+    if finished >= compacted {
         return Ok(None);
     }
     database.torn.store(true, Ordering::Relaxed);
@@ -71,43 +75,46 @@ pub fn clean(
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(compacted + 1, 0));
     let mut rows = database.db.raw_iterator_cf_opt(&revisions, options);
-    rows.seek(keys::revision(cleaned, 0));
+    rows.seek(keys::revision(finished, 0));
     let mut batch = WriteBatch::default();
     let mut removed = Removed::default();
     // Keys handled in the current batch. Their versions stay visible until the batch is written,
     // and must not be counted twice.
-    let mut taken: HashSet<Box<[u8]>> = HashSet::new();
-    let mut often: HashSet<Box<[u8]>> = HashSet::new();
+    let mut visited: HashSet<Box<[u8]>> = HashSet::new();
+    let mut hot_keys: HashSet<Box<[u8]>> = HashSet::new();
     while let Some((stored, key)) = rows.item() {
         let revision = keys::to_revision(stored).ok_or(StateError::Damaged("revision"))?;
-        if !taken.contains(key) && !often.contains(key) {
+        if !visited.contains(key) && !hot_keys.contains(key) {
             let before = removed.versions;
-            versions(database, key, compacted, &mut batch, &mut removed)?;
-            let done =
-                if removed.versions - before < HOT_KEY_VERSIONS { &mut taken } else { &mut often };
-            done.insert(key.into());
+            delete_versions(database, key, compacted, &mut batch, &mut removed)?;
+            let handled = if removed.versions - before < HOT_KEY_VERSIONS {
+                &mut visited
+            } else {
+                &mut hot_keys
+            };
+            handled.insert(key.into());
         }
         if revision < compacted {
             batch.delete_cf(&revisions, stored);
         }
-        if batch.len() >= step {
+        if batch.len() >= batch_size {
             let Removed { versions, bytes } = std::mem::take(&mut removed);
-            fail_points::reach(FailPoint::BeforeCompactBatch);
-            database.write_counted(std::mem::take(&mut batch), less(bytes))?;
-            fail_points::reach(FailPoint::AfterCompactBatch);
-            taken.clear();
-            if !rest(versions) {
+            fail_points::evaluate(FailPoint::BeforeCompactBatch);
+            database.write_counted(std::mem::take(&mut batch), size_reduction(bytes))?;
+            fail_points::evaluate(FailPoint::AfterCompactBatch);
+            visited.clear();
+            if !proceed(versions) {
                 return Ok(None);
             }
         }
         rows.next();
     }
     rows.status()?;
-    batch.put_cf(&database.family(META)?, CLEANED, compacted.to_be_bytes());
-    fail_points::reach(FailPoint::BeforeCompactEnd);
-    database.write_counted(batch, less(removed.bytes))?;
+    batch.put_cf(&database.family(META)?, FINISHED_COMPACTION, compacted.to_be_bytes());
+    fail_points::evaluate(FailPoint::BeforeCompactEnd);
+    database.write_counted(batch, size_reduction(removed.bytes))?;
     database.torn.store(false, Ordering::Relaxed);
-    fail_points::reach(FailPoint::AfterCompactEnd);
+    fail_points::evaluate(FailPoint::AfterCompactEnd);
     Ok(Some(removed.versions))
 }
 
@@ -119,11 +126,11 @@ struct Removed {
 }
 
 /// The size change from deleting old versions, which never affects the live key count.
-fn less(bytes: i64) -> Size {
+fn size_reduction(bytes: i64) -> Size {
     Size { bytes: -bytes, keys: 0 }
 }
 
-fn versions(
+fn delete_versions(
     database: &Database,
     key: &[u8],
     compacted: i64,
@@ -136,18 +143,18 @@ fn versions(
     options.set_prefix_same_as_start(true);
     let mut iterator = database.db.raw_iterator_cf_opt(&family, options);
     iterator.seek(keys::version(key, compacted));
-    let mut newest = !fault::makes(InjectedBug::CleansTooMuch);
+    let mut is_newest = !fault::is_injected(InjectedBug::CleansTooMuch);
     while let Some((stored, record)) = iterator.item() {
         let (escaped, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         if escaped != prefix {
             break;
         }
-        if !newest || (keys::is_removal(record) && revision < compacted) {
+        if !is_newest || (keys::is_tombstone(record) && revision < compacted) {
             batch.delete_cf(&family, stored);
             removed.versions += 1;
-            removed.bytes += keys::weight(key, record);
+            removed.bytes += keys::stored_bytes(key, record);
         }
-        newest = false;
+        is_newest = false;
         iterator.next();
     }
     Ok(iterator.status()?)

@@ -16,7 +16,7 @@ use rocksdb::{
     MultiThreaded, properties,
 };
 
-use super::lookups::Lookups;
+use super::lookups::LookupCache;
 use super::rocks::Budget;
 use crate::auth::Auth;
 use crate::directory::DirectoryGuard;
@@ -24,6 +24,10 @@ use crate::log_version::{LogVersion, TooOld, Versions};
 use crate::mvcc::counts::Counts;
 use crate::raft::types::{LogId, StoredMembership};
 use crate::raft::wire;
+
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::FINISHED_COMPACTION as CLEANED;
 
 /// Column family of key versions.
 pub const KEYS: &str = "keys";
@@ -41,7 +45,7 @@ pub const REVISION: &[u8] = b"revision";
 /// The compacted revision.
 pub const COMPACTED: &[u8] = b"compacted";
 /// The revision up to which this member has physically compacted.
-pub const CLEANED: &[u8] = b"cleaned";
+pub const FINISHED_COMPACTION: &[u8] = b"cleaned";
 /// Non-empty after a snapshot restore, until the first revision has been set.
 pub const RESTORED: &[u8] = b"restored";
 /// The last membership.
@@ -82,7 +86,7 @@ impl StateError {
     /// Whether stored data is corrupt, in which case none of this member's responses can be
     /// trusted.
     #[must_use]
-    pub fn is_damage(&self) -> bool {
+    pub fn is_corruption(&self) -> bool {
         match self {
             Self::Rocks(error) => error.kind() == ErrorKind::Corruption,
             Self::Damaged(_) => true,
@@ -114,7 +118,7 @@ impl Lease {
     /// Whether the grant index `granted` refers to this lease rather than an earlier one with the
     /// same ID.
     #[must_use]
-    pub fn is_meant(&self, granted: u64) -> bool {
+    pub fn matches_grant(&self, granted: u64) -> bool {
         // Zero matches any grant. Legacy records lack the index, possibly on only some members, and
         // all members must reach the same result.
         granted == 0 || self.granted == 0 || granted == self.granted
@@ -122,7 +126,7 @@ impl Lease {
 
     /// Decodes a stored record. Legacy records lack the trailing fields.
     fn read(&mut self, record: &[u8]) -> Option<()> {
-        let number = |place: usize| record.get(8 * place..)?.first_chunk::<8>().copied();
+        let number = |index: usize| record.get(8 * index..)?.first_chunk::<8>().copied();
         self.ttl = i64::from_be_bytes(number(0)?);
         self.remaining = number(1).map_or(0, i64::from_be_bytes);
         self.granted = number(2).map_or(0, u64::from_be_bytes);
@@ -158,13 +162,13 @@ pub struct Memory {
     /// The log version as of the last applied entry, and the newest that this member supports.
     pub versions: Versions,
     /// Cache of recent key lookups.
-    pub lookups: Lookups,
+    pub lookups: LookupCache,
 }
 
 impl Memory {
     /// Whether an alarm of a kind is raised by any member.
     #[must_use]
-    pub fn alarmed(&self, kind: pb::AlarmType) -> bool {
+    pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
         self.alarms.iter().any(|(raised, _)| *raised == kind as i32)
     }
 }
@@ -220,8 +224,8 @@ impl Database {
             counts: Mutex::new(Counts::new(0)),
             torn: AtomicBool::new(false),
         };
-        *database.counts.lock() = Counts::new(database.number(REVISION)?);
-        let is_clean = database.number(CLEANED)? >= database.number(COMPACTED)?;
+        *database.counts.lock() = Counts::new(database.read_i64(REVISION)?);
+        let is_clean = database.read_i64(FINISHED_COMPACTION)? >= database.read_i64(COMPACTED)?;
         database.torn.store(!is_clean, Ordering::Relaxed);
         let size = database.load_size()?;
         *database.size.lock() = size;
@@ -233,15 +237,19 @@ impl Database {
         let Some(stored) = self.db.get_cf(&self.family(META)?, SIZE)? else {
             return super::view::measure(self);
         };
-        let number = |at: usize| {
-            stored.get(at..).and_then(|rest| rest.first_chunk()).copied().map(i64::from_be_bytes)
+        let number = |offset: usize| {
+            stored
+                .get(offset..)
+                .and_then(|rest| rest.first_chunk())
+                .copied()
+                .map(i64::from_be_bytes)
         };
         let size = number(0).zip(number(8)).map(|(bytes, keys)| Size { bytes, keys });
         size.ok_or(StateError::Damaged("size"))
     }
 
     /// Reads an integer from `meta`; zero if the key does not exist.
-    pub fn number(&self, key: &[u8]) -> Result<i64, StateError> {
+    pub fn read_i64(&self, key: &[u8]) -> Result<i64, StateError> {
         let Some(stored) = self.db.get_cf(&self.family(META)?, key)? else {
             return Ok(0);
         };
@@ -249,7 +257,7 @@ impl Database {
         Ok(i64::from_be_bytes(*number))
     }
 
-    fn message<M: Message + Default>(&self, key: &[u8]) -> Result<Option<M>, StateError> {
+    fn read_message<M: Message + Default>(&self, key: &[u8]) -> Result<Option<M>, StateError> {
         let stored = self.db.get_cf(&self.family(META)?, key)?;
         let message = stored.map(|stored| M::decode(stored.as_slice())).transpose();
         message.map_err(|_| StateError::Damaged("cluster metadata"))
@@ -263,20 +271,21 @@ impl Database {
     /// Loads the in-memory state.
     pub fn load(&self) -> Result<Memory, StateError> {
         // Check the version first: data from a newer release could be mistaken for corruption.
-        let stored = self.message::<wire_pb::RaiseLogVersion>(LOG_VERSION)?.unwrap_or_default();
-        let versions = Versions::new(LogVersion::of(stored.version), LogVersion::NEWEST)?;
-        let applied: Option<wire_pb::LogId> = self.message(APPLIED)?;
-        let membership: Option<wire_pb::StoredMembership> = self.message(MEMBERSHIP)?;
-        let alarms: pb::AlarmResponse = self.message(ALARMS)?.unwrap_or_default();
+        let stored =
+            self.read_message::<wire_pb::RaiseLogVersion>(LOG_VERSION)?.unwrap_or_default();
+        let versions = Versions::new(LogVersion::from_wire(stored.version), LogVersion::NEWEST)?;
+        let applied: Option<wire_pb::LogId> = self.read_message(APPLIED)?;
+        let membership: Option<wire_pb::StoredMembership> = self.read_message(MEMBERSHIP)?;
+        let alarms: pb::AlarmResponse = self.read_message(ALARMS)?.unwrap_or_default();
         let auth = self.db.get_cf(&self.family(META)?, AUTH)?;
         let auth = auth
             .map(|stored| Auth::decode(&stored))
             .transpose()
             .map_err(|_| StateError::Damaged("users"))?;
-        let compacted = self.number(COMPACTED)?;
+        let compacted = self.read_i64(COMPACTED)?;
         Ok(Memory {
             // Like a new etcd, an empty store is at revision 1.
-            revision: self.number(REVISION)?.max(1),
+            revision: self.read_i64(REVISION)?.max(1),
             compacted,
             is_restored: self
                 .db
@@ -294,9 +303,9 @@ impl Database {
             alarms: alarms.alarms.iter().map(|alarm| (alarm.alarm, alarm.member_id)).collect(),
             auth: Arc::new(auth.unwrap_or_default()),
             removed: self.load_removed()?,
-            cluster_version: self.message(CLUSTER_VERSION)?.unwrap_or_default(),
+            cluster_version: self.read_message(CLUSTER_VERSION)?.unwrap_or_default(),
             versions,
-            lookups: Lookups::default(),
+            lookups: LookupCache::default(),
         })
     }
 
@@ -344,19 +353,19 @@ impl Database {
         Ok(removed)
     }
 
-    /// Writes a batch and adjusts the stored keyspace size by `growth`.
+    /// Writes a batch and adjusts the stored keyspace size by `size_delta`.
     pub fn write_counted(
         &self,
         mut batch: rocksdb::WriteBatch,
-        growth: Size,
+        size_delta: Size,
     ) -> Result<(), StateError> {
-        if growth == Size::default() {
+        if size_delta == Size::default() {
             return self.write(batch);
         }
         // Hold the lock during the write, so that an older size cannot overwrite a newer size.
         let mut size = self.size.lock();
-        size.bytes += growth.bytes;
-        size.keys += growth.keys;
+        size.bytes += size_delta.bytes;
+        size.keys += size_delta.keys;
         self.bytes.store(size.bytes, Ordering::Relaxed);
         batch.put_cf(
             &self.family(META)?,
@@ -380,7 +389,7 @@ impl Database {
 
     /// Size of the cluster metadata: members, users, alarms.
     #[must_use]
-    pub fn description_bytes(&self) -> u64 {
+    pub fn metadata_bytes(&self) -> u64 {
         let Ok(meta) = self.family(META) else { return 0 };
         let items = self.db.iterator_cf(&meta, IteratorMode::Start).map_while(Result::ok);
         items.map(|(key, value)| (key.len() + value.len()) as u64).sum()
@@ -392,7 +401,8 @@ impl Database {
         options.disable_wal(true);
         let write = || self.db.write_opt(batch, &options);
         // During a RocksDB write stall this blocks, so move other tasks off the thread.
-        let written = if self.is_stalled() { crate::blocking::here(write) } else { write() };
+        let written =
+            if self.is_stalled() { crate::blocking::run_in_place(write) } else { write() };
         Ok(written?)
     }
 
@@ -437,7 +447,7 @@ impl Database {
 
     /// Marks the database as replaced, so that its files are deleted when the last reference is
     /// dropped.
-    pub fn replaced(&self) {
+    pub fn mark_replaced(&self) {
         self.replaced.get_or_init(|| DirectoryGuard::new(self.path.clone()));
     }
 

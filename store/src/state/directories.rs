@@ -21,23 +21,23 @@ pub const UNFINISHED: &str = "state-unfinished";
 /// Fails if the name is corrupt or lost: continuing would delete all other directories as
 /// leftovers.
 pub fn current(root: &Path) -> Result<String, StateError> {
-    let named = match std::fs::read(root.join(CURRENT)) {
+    let recorded = match std::fs::read(root.join(CURRENT)) {
         Ok(name) => Some(String::from_utf8_lossy(&name).trim().to_owned()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(error.into()),
     };
     let names =
         std::fs::read_dir(root)?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
-    let mut there = names.collect::<std::io::Result<Vec<_>>>()?;
-    there.retain(|name| name.starts_with(STATE));
-    let name = named.as_deref().unwrap_or(FIRST).to_owned();
-    if !(there.contains(&name) || there.is_empty() && name == FIRST) {
+    let mut existing = names.collect::<std::io::Result<Vec<_>>>()?;
+    existing.retain(|name| name.starts_with(STATE));
+    let name = recorded.as_deref().unwrap_or(FIRST).to_owned();
+    if !(existing.contains(&name) || existing.is_empty() && name == FIRST) {
         return Err(StateError::Damaged("file CURRENT, which names its directory,"));
     }
     if lacks_current_file(&root.join(&name)) {
         return Err(StateError::Damaged("list of tables"));
     }
-    if named.is_none() {
+    if recorded.is_none() {
         switch(root, &name)?;
     }
     Ok(name)
@@ -75,10 +75,10 @@ pub fn remove_others(root: &Path, current: &str) -> Result<(), StateError> {
     for entry in std::fs::read_dir(root)? {
         let entry = entry?;
         let name = entry.file_name();
-        let is_ours = [STATE, "incoming-", "outgoing-"]
+        let is_managed = [STATE, "incoming-", "outgoing-"]
             .iter()
-            .any(|ours| name.to_string_lossy().starts_with(ours));
-        if is_ours && name != current {
+            .any(|prefix| name.to_string_lossy().starts_with(prefix));
+        if is_managed && name != current {
             match std::fs::remove_dir_all(entry.path()) {
                 // A member that has just stopped in this process may be removing it concurrently.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}

@@ -8,35 +8,41 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use super::keys::Version;
 use crate::buffer_pool;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    FIRST_CHUNK_BYTES as FIRST_BYTES, ResponseEncoder as Answer, encode_header as head,
+};
+
 /// Capacity of the first chunk. A long response is a list of chunks, so that growing it never
 /// copies.
-pub const FIRST_BYTES: usize = 1024;
+pub const FIRST_CHUNK_BYTES: usize = 1024;
 /// Protobuf field numbers of `RangeResponse`.
 const HEADER: u32 = 1;
 const KVS: u32 = 2;
 const MORE: u32 = 3;
 const COUNT: u32 = 4;
 
-/// Encodes the header of a `RangeResponse` after `room` reserved bytes.
+/// Encodes the header of a `RangeResponse` after `prefix_bytes` reserved bytes.
 #[must_use]
-pub fn head(room: usize, header: &pb::ResponseHeader) -> Vec<u8> {
-    let mut first = Vec::with_capacity(FIRST_BYTES);
-    first.put_bytes(0, room);
+pub fn encode_header(prefix_bytes: usize, header: &pb::ResponseHeader) -> Vec<u8> {
+    let mut first = Vec::with_capacity(FIRST_CHUNK_BYTES);
+    first.put_bytes(0, prefix_bytes);
     prost::encoding::message::encode(HEADER, header, &mut first);
     first
 }
 
 /// Incremental encoder of a `RangeResponse`.
-pub struct Answer {
-    pieces: Vec<Vec<u8>>,
+pub struct ResponseEncoder {
+    chunks: Vec<Vec<u8>>,
     last: Vec<u8>,
 }
 
-impl Answer {
+impl ResponseEncoder {
     /// Creates an encoder that appends to `first`.
     #[must_use]
     pub fn new(first: Vec<u8>) -> Self {
-        Self { pieces: Vec::new(), last: first }
+        Self { chunks: Vec::new(), last: first }
     }
 
     /// Appends a key-value pair. Keys must be added in order.
@@ -52,7 +58,7 @@ impl Answer {
             let full = std::mem::replace(&mut self.last, next);
             // Some clients treat empty frames as an attack and close the connection after 100 of
             // them.
-            self.pieces.extend((!full.is_empty()).then_some(full));
+            self.chunks.extend((!full.is_empty()).then_some(full));
         }
         encode_key(KVS, WireType::LengthDelimited, &mut self.last);
         encode_varint(length as u64, &mut self.last);
@@ -68,8 +74,8 @@ impl Answer {
         if count != 0 {
             prost::encoding::int64::encode(COUNT, &count, &mut self.last);
         }
-        self.pieces.push(self.last);
-        self.pieces
+        self.chunks.push(self.last);
+        self.chunks
     }
 }
 
@@ -96,16 +102,16 @@ fn length(kv: &Version<'_>) -> usize {
     fields(kv).into_iter().map(length).sum()
 }
 
-fn encode(kv: &Version<'_>, into: &mut Vec<u8>) {
-    for (number, field) in (1..).zip(fields(kv)) {
+fn encode(kv: &Version<'_>, output: &mut Vec<u8>) {
+    for (tag, field) in (1..).zip(fields(kv)) {
         match field {
             Field::Bytes([]) | Field::Number(0) => {}
             Field::Bytes(bytes) => {
-                encode_key(number, WireType::LengthDelimited, into);
-                encode_varint(bytes.len() as u64, into);
-                into.put_slice(bytes);
+                encode_key(tag, WireType::LengthDelimited, output);
+                encode_varint(bytes.len() as u64, output);
+                output.put_slice(bytes);
             }
-            Field::Number(value) => prost::encoding::int64::encode(number, &value, into),
+            Field::Number(value) => prost::encoding::int64::encode(tag, &value, output),
         }
     }
 }
@@ -131,8 +137,8 @@ mod tests {
             lease: -(number % 2),
         });
         let header = pb::ResponseHeader { revision: 7, ..Default::default() };
-        let mut answer = Answer::new(head(5, &header));
-        let mut large = Answer::new(Vec::with_capacity(1));
+        let mut encoder = ResponseEncoder::new(encode_header(5, &header));
+        let mut large = ResponseEncoder::new(Vec::with_capacity(1));
         large.add(&Version {
             key: b"key",
             create_revision: 1,
@@ -149,7 +155,7 @@ mod tests {
             ..Default::default()
         };
         for version in versions {
-            answer.add(&version);
+            encoder.add(&version);
             expected.kvs.push(KeyValue {
                 key: Bytes::from_static(b"key"),
                 create_revision: version.create_revision,
@@ -159,7 +165,7 @@ mod tests {
                 lease: version.lease,
             });
         }
-        let chunks = answer.finish(true, 300);
+        let chunks = encoder.finish(true, 300);
         assert!(chunks.len() > 3, "{} pieces", chunks.len());
         assert_eq!(chunks.concat()[5..], expected.encode_to_vec());
     }

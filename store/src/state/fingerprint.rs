@@ -47,13 +47,13 @@ fn checksum(bytes: &[u8]) -> u64 {
 
 /// A key's term in the digest; zero for a tombstone. This is part of the peer protocol and must
 /// never change.
-fn hash_key(found: &Version<'_>) -> u64 {
-    if found.version == 0 {
+fn hash_key(stored: &Version<'_>) -> u64 {
+    if stored.version == 0 {
         return 0;
     }
-    let numbers = [found.create_revision, found.mod_revision, found.version, found.lease]
+    let numbers = [stored.create_revision, stored.mod_revision, stored.version, stored.lease]
         .map(i64::cast_unsigned);
-    [checksum(found.key), checksum(found.value)].into_iter().chain(numbers).fold(0, mix)
+    [checksum(stored.key), checksum(stored.value)].into_iter().chain(numbers).fold(0, mix)
 }
 
 /// The term of the users and roles in the digest. Like [`hash_key`], it must never change.
@@ -63,7 +63,7 @@ fn hash_auth(auth: &Auth) -> u64 {
 
 /// The effect of one entry on the fingerprint.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Step {
+pub(super) struct EntryDelta {
     index: u64,
     revision: i64,
     /// The change in the digest; `None` after a deletion that was too large to read the deleted
@@ -71,16 +71,16 @@ pub(super) struct Step {
     delta: Option<u64>,
 }
 
-/// Collects the steps of the entries that are being applied.
+/// Collects the deltas of the entries that are being applied.
 #[derive(Default)]
 pub(super) struct Recorder {
-    steps: Vec<Step>,
+    deltas: Vec<EntryDelta>,
     delta: u64,
     is_incomplete: bool,
 }
 
 impl Recorder {
-    pub(super) fn change(&mut self, change: &Change) {
+    pub(super) fn record_change(&mut self, change: &Change) {
         self.is_incomplete |= !change.is_whole;
         let hash = |kv: Option<&KeyValue>| kv.map_or(0, |kv| hash_key(&kv.into()));
         for event in &change.events {
@@ -98,11 +98,11 @@ impl Recorder {
     pub(super) fn end_entry(&mut self, index: u64, revision: i64) {
         let delta = std::mem::take(&mut self.delta);
         let is_incomplete = std::mem::take(&mut self.is_incomplete);
-        self.steps.push(Step { index, revision, delta: (!is_incomplete).then_some(delta) });
+        self.deltas.push(EntryDelta { index, revision, delta: (!is_incomplete).then_some(delta) });
     }
 
-    pub(super) fn take(&mut self) -> Vec<Step> {
-        std::mem::take(&mut self.steps)
+    pub(super) fn take(&mut self) -> Vec<EntryDelta> {
+        std::mem::take(&mut self.deltas)
     }
 }
 
@@ -134,8 +134,8 @@ impl Window {
         self.generation += 1;
     }
 
-    pub(super) fn extend(&mut self, steps: Vec<Step>) {
-        for Step { index, revision, delta } in steps {
+    pub(super) fn extend(&mut self, deltas: Vec<EntryDelta>) {
+        for EntryDelta { index, revision, delta } in deltas {
             let is_next = self.last.is_some_and(|last| last + 1 == index);
             let Some((previous, delta)) =
                 self.relative.back().copied().zip(delta).filter(|_| is_next)
@@ -185,7 +185,7 @@ impl State {
         if let Err(error) = self.try_scan_digest(stop)
             && !stop.is_cancelled()
         {
-            drop(self.unreadable(&error));
+            drop(self.report_read_error(&error));
         }
     }
 
@@ -201,7 +201,7 @@ impl State {
 
         let everything = KeyRange::new(&Bytes::from_static(b"\0"), &Bytes::from_static(b"\0"));
         let mut compacted = None;
-        view::each(
+        view::for_each_record(
             &database,
             &everything,
             relative.revision,
@@ -213,9 +213,9 @@ impl State {
                 // The iterator exists by now, and later compactions do not affect it.
                 compacted.get_or_insert_with(|| self.compacted());
                 let key = keys::unescaped(key);
-                let found =
-                    Version::of(&key, revision, record).ok_or(StateError::Damaged("version"))?;
-                digest = digest.wrapping_add(hash_key(&found));
+                let stored = Version::decode(&key, revision, record)
+                    .ok_or(StateError::Damaged("version"))?;
+                digest = digest.wrapping_add(hash_key(&stored));
                 Ok(())
             },
         )?;
@@ -236,7 +236,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::limits::RECENT_EVENTS_BYTES_MAX;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
 
     /// Returns the current fingerprint, after checking that a new scan yields the same as the
     /// recorded changes.
@@ -249,10 +249,10 @@ pub(super) mod tests {
     }
 
     fn after(operations: &[Operation]) -> Fingerprint {
-        let mut real = Real::new();
-        let state = real.state.clone().unwrap();
+        let mut store = TestState::new();
+        let state = store.state.clone().unwrap();
         for operation in operations {
-            real.apply(std::slice::from_ref(operation));
+            store.apply(std::slice::from_ref(operation));
             verified(&state);
         }
         verified(&state).unwrap()
@@ -311,15 +311,15 @@ pub(super) mod tests {
 
     #[test]
     fn snapshot_replaces_the_fingerprints() {
-        let mut sender = Real::new();
-        let mut receiver = Real::new();
+        let mut sender = TestState::new();
+        let mut receiver = TestState::new();
         sender.apply(&[put("a", "1")]);
         sender.apply(&[put("a", "2")]);
         receiver.apply(&[put("b", "1")]);
         let source = sender.state.clone().unwrap();
         let state = receiver.state.clone().unwrap();
         verified(&state);
-        let checkpoint = state.outgoing();
+        let checkpoint = state.outgoing_directory();
         source.database().checkpoint(checkpoint.path()).unwrap();
         state.install(checkpoint.path()).unwrap();
         assert_eq!(verified(&state), verified(&source));
@@ -332,7 +332,7 @@ pub(super) mod tests {
         let last = ENTRIES_MAX as u64 + 10;
         window.extend(
             (1..=last)
-                .map(|index| Step { index, revision: index.cast_signed(), delta: Some(1) })
+                .map(|index| EntryDelta { index, revision: index.cast_signed(), delta: Some(1) })
                 .collect(),
         );
         assert_eq!(window.at(last), None, "the keys have not been scanned");

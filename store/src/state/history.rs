@@ -14,13 +14,17 @@ use crate::limits::{RECENT_EVENTS_BYTES_MAX, WATCH_BATCH_BYTES_MAX, WATCH_BATCH_
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::watch::Batch;
 
-/// Maximum number of changes that [`Recent::is_unchanged`] scans, because it blocks writers.
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::RecentChanges as Recent;
+
+/// Maximum number of changes that [`RecentChanges::is_unchanged`] scans, because it blocks writers.
 const SCANNED_CHANGES_MAX: usize = 1000;
 
 /// A contiguous sequence of the most recent changes, limited in total size.
 #[derive(Debug, Default)]
-pub struct Recent {
-    changes: VecDeque<Kept>,
+pub struct RecentChanges {
+    changes: VecDeque<CachedChange>,
     bytes: usize,
     /// Maps a key's hash to the revision and event index of its latest change. Storing the keys
     /// themselves would pin the buffers that they are slices of.
@@ -28,13 +32,13 @@ pub struct Recent {
 }
 
 #[derive(Debug)]
-struct Kept {
+struct CachedChange {
     change: Arc<Change>,
     /// Memory used, excluding values shared with earlier changes.
     bytes: usize,
 }
 
-impl Recent {
+impl RecentChanges {
     /// Adds changes in order.
     pub fn extend(&mut self, changes: impl IntoIterator<Item = Arc<Change>>) {
         for change in changes {
@@ -47,17 +51,17 @@ impl Recent {
                 self.clear();
             }
             let mut bytes = 64;
-            for (place, event) in change.events.iter().enumerate() {
+            for (event_index, event) in change.events.iter().enumerate() {
                 let replaced = event.kv.as_ref().and_then(|kv| {
                     let hash = self.newest.hasher().hash_one(&kv.key);
-                    self.newest.insert(hash, (change.revision, place))
+                    self.newest.insert(hash, (change.revision, event_index))
                 });
                 // Count the previous value only once if an earlier change shares it.
                 bytes += size(event)
-                    - if replaced.is_some() { size_of_pair(event.prev_kv.as_ref()) } else { 0 };
+                    - if replaced.is_some() { kv_bytes(event.prev_kv.as_ref()) } else { 0 };
             }
             self.bytes += bytes;
-            self.changes.push_back(Kept { change, bytes });
+            self.changes.push_back(CachedChange { change, bytes });
         }
         while self.bytes > RECENT_EVENTS_BYTES_MAX
             && let Some(oldest) = self.changes.pop_front()
@@ -81,14 +85,14 @@ impl Recent {
     /// usually saves a database lookup.
     #[must_use]
     pub fn newest(&self, key: &Bytes, at: i64) -> Option<Option<KeyValue>> {
-        let (revision, place) = *self
+        let (revision, event_index) = *self
             .newest
             .get(&self.newest.hasher().hash_one(key))
             .filter(|(revision, _)| *revision <= at)?;
-        let kept = self
+        let cached = self
             .changes
             .get(usize::try_from(revision - self.changes.front()?.change.revision).ok()?)?;
-        let kv = kept.change.events.get(place)?.kv.as_ref().filter(|kv| kv.key == key)?;
+        let kv = cached.change.events.get(event_index)?.kv.as_ref().filter(|kv| kv.key == key)?;
         Some((kv.version > 0).then(|| kv.clone()))
     }
 
@@ -99,7 +103,7 @@ impl Recent {
         let Some(first) = self
             .changes
             .front()
-            .map(|kept| kept.change.revision)
+            .map(|cached| cached.change.revision)
             .filter(|first| *first <= after + 1)
         else {
             return after >= to;
@@ -108,7 +112,7 @@ impl Recent {
             [after + 1 - first, to - after].map(|count| usize::try_from(count).unwrap_or(0));
         let changes = self.changes.iter().skip(skip).take(take);
         take <= SCANNED_CHANGES_MAX
-            && changes.flat_map(|kept| keys_of(&kept.change)).all(|kv| !range.contains(&kv.key))
+            && changes.flat_map(|cached| keys_of(&cached.change)).all(|kv| !range.contains(&kv.key))
     }
 
     /// Discards all changes, e.g. when the state is replaced.
@@ -123,14 +127,14 @@ impl Recent {
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;
         let mut batch = Batch { events: vec![], next: to + 1 };
         let mut bytes = 0;
-        for Kept { change, .. } in self.changes.iter().skip(skip) {
+        for CachedChange { change, .. } in self.changes.iter().skip(skip) {
             if change.revision > to || is_full(&batch, bytes) {
                 batch.next = change.revision;
                 break;
             }
-            let wanted =
+            let is_in_range =
                 |event: &&Event| event.kv.as_ref().is_some_and(|kv| range.contains(&kv.key));
-            for event in change.events.iter().filter(wanted) {
+            for event in change.events.iter().filter(is_in_range) {
                 bytes += size(event);
                 batch.events.push(event.clone());
             }
@@ -146,10 +150,10 @@ pub(super) fn keys_of(change: &Change) -> impl Iterator<Item = &KeyValue> {
 
 /// Estimated memory use of an event, in bytes.
 fn size(event: &Event) -> usize {
-    size_of_pair(event.kv.as_ref()) + size_of_pair(event.prev_kv.as_ref()) + 64
+    kv_bytes(event.kv.as_ref()) + kv_bytes(event.prev_kv.as_ref()) + 64
 }
 
-fn size_of_pair(kv: Option<&KeyValue>) -> usize {
+fn kv_bytes(kv: Option<&KeyValue>) -> usize {
     kv.map_or(0, |kv| kv.key.len() + kv.value.len() + 64)
 }
 
@@ -166,7 +170,7 @@ pub fn read(
     to: i64,
 ) -> Result<Batch, StateError> {
     if range.end == RangeEnd::Single {
-        return read_one(database, &range.start, from, to);
+        return read_single_key(database, &range.start, from, to);
     }
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(to + 1, 0));
@@ -194,7 +198,12 @@ pub fn read(
 }
 
 /// Reads the events of one key from its own versions, without scanning other keys' history.
-fn read_one(database: &Database, key: &[u8], from: i64, to: i64) -> Result<Batch, StateError> {
+fn read_single_key(
+    database: &Database,
+    key: &[u8],
+    from: i64,
+    to: i64,
+) -> Result<Batch, StateError> {
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.set_iterate_lower_bound(keys::escaped(key));
@@ -230,12 +239,12 @@ fn event(database: &Database, key: &[u8], revision: i64) -> Result<Option<Event>
         let Some((stored, record)) = item else {
             return Ok(None);
         };
-        let (escaped, found) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
+        let (escaped, stored_revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
         if escaped != prefix {
             return Ok(None);
         }
         let key = Bytes::copy_from_slice(key);
-        keys::key_value(key, found, record, Bytes::copy_from_slice)
+        keys::key_value(key, stored_revision, record, Bytes::copy_from_slice)
             .map(Some)
             .ok_or(StateError::Damaged("version"))
     };
@@ -271,7 +280,7 @@ mod tests {
 
     #[test]
     fn latest_version_is_cached_until_its_change_is_evicted() {
-        let mut recent = Recent::default();
+        let mut recent = RecentChanges::default();
         recent.extend(
             [
                 change(2, "a", 1, 0),
@@ -281,7 +290,7 @@ mod tests {
             ]
             .map(Arc::new),
         );
-        let version = |recent: &Recent, key: &'static str| {
+        let version = |recent: &RecentChanges, key: &'static str| {
             recent.newest(&key.into(), 5).map(|kv| kv.map(|kv| kv.version))
         };
         assert_eq!(version(&recent, "a"), Some(Some(2)));
@@ -304,7 +313,7 @@ mod tests {
             .zip(1..)
             .flat_map(|(key, version)| change(2, key, version, 0).events)
             .collect();
-        let mut recent = Recent::default();
+        let mut recent = RecentChanges::default();
         recent.extend([Arc::new(Change { revision: 2, events, is_whole: true })]);
         assert_eq!(
             ["a", "b", "c"].map(|key| recent.newest(&key.into(), 2).flatten().map(|kv| kv.version)),
@@ -314,7 +323,7 @@ mod tests {
 
     #[test]
     fn revision_gap_discards_earlier_changes() {
-        let mut recent = Recent::default();
+        let mut recent = RecentChanges::default();
         recent.extend([change(2, "a", 1, 0), change(1000, "a", 2, 0)].map(Arc::new));
         let all = KeyRange::new(&"a".into(), &"b".into());
         assert_eq!(recent.events(&all, 1000, 1000).unwrap().events.len(), 1);
@@ -326,7 +335,7 @@ mod tests {
 
     #[test]
     fn range_is_unchanged_by_writes_to_other_keys() {
-        let mut recent = Recent::default();
+        let mut recent = RecentChanges::default();
         let range = KeyRange::new(&"b".into(), &"c".into());
         assert!(recent.is_unchanged(&range, 7, 7), "the revision interval is empty");
         assert!(!recent.is_unchanged(&range, 7, 8), "the revision is not in the history");
@@ -351,7 +360,7 @@ mod tests {
     #[test]
     fn shared_previous_value_is_counted_once() {
         const VERSIONS: usize = 16;
-        let mut recent = Recent::default();
+        let mut recent = RecentChanges::default();
         let mut before = None;
         for version in 1..=VERSIONS as i64 {
             let mut change =

@@ -9,36 +9,43 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use kontiki_proto::mvccpb::KeyValue;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    escaped_unterminated as escaped_open, is_tombstone as is_removal, key_prefix as of_version,
+    stored_bytes as weight, sub_revision as place,
+};
+
 /// Terminator of an escaped key; sorts before any longer key with the same prefix.
-const END: [u8; 2] = [0, 1];
+const TERMINATOR: [u8; 2] = [0, 1];
 /// Escape sequence for a zero byte in a key.
-const ZERO: [u8; 2] = [0, 0xff];
+const ESCAPED_ZERO: [u8; 2] = [0, 0xff];
 /// First byte of a tombstone record.
-const REMOVED: u8 = 2;
+const TOMBSTONE: u8 = 2;
 /// First byte of a record with sub-revision 0. Later sub-revisions use higher values (see
-/// [`place`]).
-const WRITTEN: u8 = 1;
+/// [`sub_revision`]).
+const LIVE: u8 = 1;
 /// Length of the record header that precedes the value.
-const HEAD: usize = 25;
+const HEADER_BYTES: usize = 25;
 
 /// The escaped key: prefix of all its versions.
 #[must_use]
 pub fn escaped(key: &[u8]) -> Vec<u8> {
-    let mut escaped = escaped_open(key);
-    escaped.extend_from_slice(&END);
+    let mut escaped = escaped_unterminated(key);
+    escaped.extend_from_slice(&TERMINATOR);
     escaped
 }
 
 /// The escaped key without its terminator: the lower bound of all keys greater than or equal to
 /// `key`.
 #[must_use]
-pub fn escaped_open(key: &[u8]) -> Vec<u8> {
+pub fn escaped_unterminated(key: &[u8]) -> Vec<u8> {
     let mut escaped = Vec::with_capacity(key.len() + 12);
     // Copy in runs between zero bytes. Nearly all keys are text and need only one copy.
     let mut parts = key.split(|byte| *byte == 0);
     escaped.extend_from_slice(parts.next().unwrap_or_default());
     for part in parts {
-        escaped.extend_from_slice(&ZERO);
+        escaped.extend_from_slice(&ESCAPED_ZERO);
         escaped.extend_from_slice(part);
     }
     escaped
@@ -61,20 +68,20 @@ pub fn split(stored: &[u8]) -> Option<(&[u8], i64)> {
 
 /// The escaped key of a stored version: the prefix that Bloom filters index.
 #[must_use]
-pub fn of_version(stored: &[u8]) -> &[u8] {
+pub fn key_prefix(stored: &[u8]) -> &[u8] {
     stored.split_last_chunk::<8>().map_or(stored, |(key, _)| key)
 }
 
 /// Whether `stored` is the RocksDB key of a version rather than a range bound.
 #[must_use]
 pub fn is_version(stored: &[u8]) -> bool {
-    of_version(stored).ends_with(&END)
+    key_prefix(stored).ends_with(&TERMINATOR)
 }
 
 /// Recovers the original key from an escaped one.
 #[must_use]
 pub fn unescaped(escaped: &[u8]) -> Cow<'_, [u8]> {
-    let inner = escaped.strip_suffix(&END).unwrap_or(escaped);
+    let inner = escaped.strip_suffix(&TERMINATOR).unwrap_or(escaped);
     if !inner.contains(&0) {
         return Cow::Borrowed(inner);
     }
@@ -89,15 +96,15 @@ pub fn unescaped(escaped: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(key)
 }
 
-/// Encodes a version into `record`, replacing its contents; `version` 0 is a tombstone. `place` is
-/// the sub-revision.
-pub fn write_record(kv: &KeyValue, place: u32, record: &mut Vec<u8>) {
+/// Encodes a version into `record`, replacing its contents; `version` 0 is a tombstone.
+/// `sub_revision` is the sub-revision.
+pub fn write_record(kv: &KeyValue, sub_revision: u32, record: &mut Vec<u8>) {
     record.clear();
-    record.reserve(HEAD + kv.value.len());
-    record.push(match place {
-        _ if kv.version == 0 => REMOVED,
-        0 => WRITTEN,
-        _ => u8::try_from(place.saturating_add(u32::from(REMOVED))).unwrap_or(u8::MAX),
+    record.reserve(HEADER_BYTES + kv.value.len());
+    record.push(match sub_revision {
+        _ if kv.version == 0 => TOMBSTONE,
+        0 => LIVE,
+        _ => u8::try_from(sub_revision.saturating_add(u32::from(TOMBSTONE))).unwrap_or(u8::MAX),
     });
     record.extend_from_slice(&kv.create_revision.to_be_bytes());
     record.extend_from_slice(&kv.version.to_be_bytes());
@@ -107,7 +114,7 @@ pub fn write_record(kv: &KeyValue, place: u32, record: &mut Vec<u8>) {
 
 /// The number of bytes that a key version adds to the keyspace size.
 #[must_use]
-pub fn weight(key: &[u8], record: &[u8]) -> i64 {
+pub fn stored_bytes(key: &[u8], record: &[u8]) -> i64 {
     // The key is stored in two column families, each time with a revision.
     i64::try_from(2 * key.len() + 2 * 12 + record.len()).unwrap_or(i64::MAX)
 }
@@ -115,14 +122,14 @@ pub fn weight(key: &[u8], record: &[u8]) -> i64 {
 /// Returns a record's sub-revision, which is not stored anywhere else once its row in `revisions`
 /// is compacted. Saturates at 253. Returns 0 for tombstones, which compaction deletes first.
 #[must_use]
-pub fn place(record: &[u8]) -> u8 {
-    record.first().map_or(0, |first| first.saturating_sub(REMOVED))
+pub fn sub_revision(record: &[u8]) -> u8 {
+    record.first().map_or(0, |first| first.saturating_sub(TOMBSTONE))
 }
 
 /// Whether a record is a tombstone.
 #[must_use]
-pub fn is_removal(record: &[u8]) -> bool {
-    record.first() == Some(&REMOVED)
+pub fn is_tombstone(record: &[u8]) -> bool {
+    record.first() == Some(&TOMBSTONE)
 }
 
 /// A version of a key as it is stored.
@@ -145,16 +152,17 @@ pub struct Version<'a> {
 impl<'a> Version<'a> {
     /// Decodes a record. Returns `None` if it is too short.
     #[must_use]
-    pub fn of(key: &'a [u8], mod_revision: i64, record: &'a [u8]) -> Option<Self> {
-        let (head, value) = record.split_first_chunk::<HEAD>()?;
-        let number = |at: usize| Some(i64::from_be_bytes(*head[at..].first_chunk::<8>()?));
+    pub fn decode(key: &'a [u8], mod_revision: i64, record: &'a [u8]) -> Option<Self> {
+        let (header, value) = record.split_first_chunk::<HEADER_BYTES>()?;
+        let read_i64 =
+            |offset: usize| Some(i64::from_be_bytes(*header[offset..].first_chunk::<8>()?));
         Some(Self {
             key,
-            create_revision: number(1)?,
+            create_revision: read_i64(1)?,
             mod_revision,
-            version: number(9)?,
+            version: read_i64(9)?,
             value,
-            lease: number(17)?,
+            lease: read_i64(17)?,
         })
     }
 }
@@ -177,7 +185,7 @@ pub fn key_value(
     copy: impl FnOnce(&[u8]) -> Bytes,
 ) -> Option<KeyValue> {
     let Version { create_revision, version, value, lease, .. } =
-        Version::of(&[], mod_revision, record)?;
+        Version::decode(&[], mod_revision, record)?;
     Some(KeyValue { key, create_revision, mod_revision, version, value: copy(value), lease })
 }
 
@@ -227,11 +235,11 @@ mod tests {
         }
 
         #[test]
-        fn record_stores_sub_revision_up_to_253(place in 0_u32..600) {
+        fn record_stores_sub_revision_up_to_253(sub_revision in 0_u32..600) {
             let mut record = vec![];
-            write_record(&KeyValue { version: 1, ..Default::default() }, place, &mut record);
-            prop_assert!(!is_removal(&record));
-            prop_assert_eq!(u32::from(super::place(&record)), place.min(253));
+            write_record(&KeyValue { version: 1, ..Default::default() }, sub_revision, &mut record);
+            prop_assert!(!is_tombstone(&record));
+            prop_assert_eq!(u32::from(super::sub_revision(&record)), sub_revision.min(253));
         }
 
         #[test]

@@ -9,8 +9,8 @@ use pb::request_op::Request;
 use prost::Message;
 use wire_pb::proposal::Operation;
 
-use super::compact::Pace;
-use super::tests::Real;
+use super::compact::Throttle;
+use super::tests::TestState;
 use crate::error::Error;
 use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
 use crate::watch::Watch;
@@ -24,39 +24,39 @@ fn compact(revision: i64) -> Operation {
 }
 
 /// A state whose last revision, 4, removed the key `a` and is compacted.
-fn compacted_at_a_removal() -> Real {
-    let mut real = Real::new();
+fn compacted_at_a_removal() -> TestState {
+    let mut store = TestState::new();
     let remove =
         Operation::DeleteRange(pb::DeleteRangeRequest { key: "a".into(), ..Default::default() });
     for operation in [put("a"), put("a"), remove, compact(4)] {
-        real.apply(&[operation]);
+        store.apply(&[operation]);
     }
-    real
+    store
 }
 
-fn restart(real: &mut Real) {
-    real.state.as_ref().unwrap().flush().unwrap();
-    real.open();
+fn restart(store: &mut TestState) {
+    store.state.as_ref().unwrap().flush().unwrap();
+    store.open();
 }
 
-fn send_snapshot(sender: &Real, receiver: &Real) {
+fn send_snapshot(sender: &TestState, receiver: &TestState) {
     let state = receiver.state.as_ref().unwrap();
-    let checkpoint = state.outgoing();
+    let checkpoint = state.outgoing_directory();
     sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
     state.install(checkpoint.path()).unwrap();
 }
 
 #[test]
 fn revision_survives_restart_during_compaction_of_last_tombstone() {
-    let mut real = compacted_at_a_removal();
-    let one_step = Pace { step: 1, ..Pace::default() };
+    let mut store = compacted_at_a_removal();
+    let one_step = Throttle { step: 1, ..Throttle::default() };
     one_step.stop.cancel();
-    for (pace, is_clean) in [(one_step, false), (Pace::default(), true)] {
-        real.state.as_ref().unwrap().clean(&pace);
-        restart(&mut real);
-        let state = real.state.as_ref().unwrap();
+    for (throttle, is_clean) in [(one_step, false), (Throttle::default(), true)] {
+        store.state.as_ref().unwrap().compact_physically(&throttle);
+        restart(&mut store);
+        let state = store.state.as_ref().unwrap();
         assert_eq!(
-            (state.current_revision(), state.compacted(), state.is_clean()),
+            (state.current_revision(), state.compacted(), state.is_compaction_finished()),
             (4, 4, is_clean)
         );
     }
@@ -64,26 +64,26 @@ fn revision_survives_restart_during_compaction_of_last_tombstone() {
 
 #[tokio::test]
 async fn watch_from_compacted_revision_receives_its_delete_event() {
-    let mut real = compacted_at_a_removal();
-    real.state.as_ref().unwrap().clean(&Pace::default());
+    let mut store = compacted_at_a_removal();
+    store.state.as_ref().unwrap().compact_physically(&Throttle::default());
     for source in ["memory", "disk"] {
         let request =
             pb::WatchCreateRequest { key: "a".into(), start_revision: 4, ..Default::default() };
-        let batch = Watch::new(real.state.clone().unwrap(), &request).read().await.unwrap();
+        let batch = Watch::new(store.state.clone().unwrap(), &request).read().await.unwrap();
         let events: Vec<_> = batch
             .events
             .iter()
             .map(|event| (event.r#type, event.kv.as_ref().unwrap().mod_revision))
             .collect();
         assert_eq!(events, [(EventType::Delete as i32, 4)], "from {source}");
-        restart(&mut real);
+        restart(&mut store);
     }
 }
 
 #[test]
 fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
-    let real = compacted_at_a_removal();
-    let state = real.state.as_ref().unwrap();
+    let store = compacted_at_a_removal();
+    let state = store.state.as_ref().unwrap();
     let requests = [
         Request::RequestPut(pb::PutRequest { key: "b".into(), ..Default::default() }),
         Request::RequestRange(pb::RangeRequest {
@@ -105,13 +105,13 @@ fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
         };
         let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index };
-        let (decided, _) = state
+        let (results, _) = state
             .apply(vec![Entry { log_id, payload: Payload::Normal(Batch(batch.into())) }])
             .unwrap();
-        state.announce();
+        state.notify_subscribers();
         assert!(
-            decided.iter().all(|decided| matches!(decided.result, Err(Error::Compacted))),
-            "{decided:?}"
+            results.iter().all(|results| matches!(results.result, Err(Error::Compacted))),
+            "{results:?}"
         );
         assert_eq!((state.applied().0, state.current_revision()), (Some(log_id), 4));
     }
@@ -119,8 +119,8 @@ fn txn_reading_compacted_revision_writes_nothing_for_any_proposer() {
 
 #[test]
 fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
-    let mut sender = Real::new();
-    let mut receiver = Real::new();
+    let mut sender = TestState::new();
+    let mut receiver = TestState::new();
     for key in ["a", "b", "c"] {
         sender.apply(&[put(key)]);
     }
@@ -136,8 +136,8 @@ fn entries_up_to_the_index_of_a_snapshot_are_not_applied_again() {
 
 #[tokio::test]
 async fn snapshot_does_not_rewind_watch_on_future_revision() {
-    let mut sender = Real::new();
-    let mut receiver = Real::new();
+    let mut sender = TestState::new();
+    let mut receiver = TestState::new();
     sender.apply(&[put("a"), put("a"), put("a"), put("a")]);
     receiver.apply(&[put("a")]);
     let request =

@@ -15,10 +15,10 @@ impl Writer<'_> {
         &mut self,
         raise: wire_pb::RaiseLogVersion,
     ) -> Result<(), TooOld> {
-        let Versions { cluster, own } = self.memory.versions;
-        let next = LogVersion::of(raise.version);
+        let Versions { cluster, own: supported } = self.memory.versions;
+        let next = LogVersion::from_wire(raise.version);
         if next > cluster {
-            self.memory.versions = Versions::new(next, own)?;
+            self.memory.versions = Versions::new(next, supported)?;
             self.put_meta(LOG_VERSION, raise.encode_to_vec());
             tracing::info!(
                 from = cluster.number(),
@@ -37,10 +37,10 @@ impl State {
         self.memory().versions
     }
 
-    /// Limits this member to log version `own`. Fails if the state is already at a newer one.
-    pub fn keep_to(&self, own: LogVersion) -> Result<(), StateError> {
+    /// Limits this member to log version `supported`. Fails if the state is already at a newer one.
+    pub fn limit_log_version(&self, supported: LogVersion) -> Result<(), StateError> {
         let mut memory = self.memory.write();
-        memory.versions = Versions::new(memory.versions.cluster, own)?;
+        memory.versions = Versions::new(memory.versions.cluster, supported)?;
         Ok(())
     }
 }
@@ -54,13 +54,13 @@ mod tests {
     use super::*;
     use crate::raft::types::{Batch, Entry, LeaderId, LogId, Payload};
     use crate::state::database::META;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
 
     fn raise(version: u32) -> Operation {
         Operation::RaiseLogVersion(wire_pb::RaiseLogVersion { version })
     }
 
-    fn note(granted: u64, seconds: i64) -> Operation {
+    fn checkpoint(granted: u64, seconds: i64) -> Operation {
         let leases = vec![wire_pb::lease_checkpoint::Remaining { id: 7, seconds, granted }];
         Operation::LeaseCheckpoint(wire_pb::LeaseCheckpoint { leases })
     }
@@ -69,22 +69,22 @@ mod tests {
     fn since_log_version_2_stale_checkpoint_does_not_shorten_regranted_lease() {
         let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 7, ttl: 1000 });
         let cases = [
-            (vec![note(1, 3)], 3),
-            (vec![note(1, 3), raise(2)], 3),
-            (vec![raise(2), note(1, 3)], 1000),
-            (vec![raise(2), raise(1), note(1, 3)], 1000),
-            (vec![raise(2), note(2, 600)], 600),
+            (vec![checkpoint(1, 3)], 3),
+            (vec![checkpoint(1, 3), raise(2)], 3),
+            (vec![raise(2), checkpoint(1, 3)], 1000),
+            (vec![raise(2), raise(1), checkpoint(1, 3)], 1000),
+            (vec![raise(2), checkpoint(2, 600)], 600),
         ];
         for (operations, left) in cases {
-            let mut real = Real::new();
-            real.apply(&[grant()]);
-            real.apply(&[
+            let mut store = TestState::new();
+            store.apply(&[grant()]);
+            store.apply(&[
                 Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 7, granted: 0 }),
                 grant(),
             ]);
-            real.apply(&operations);
+            store.apply(&operations);
             assert_eq!(
-                real.state.as_ref().unwrap().leases(),
+                store.state.as_ref().unwrap().leases(),
                 [((7, 2), 1000, left)],
                 "{operations:?}"
             );
@@ -93,11 +93,14 @@ mod tests {
 
     #[test]
     fn unsupported_entry_is_not_partially_applied() {
-        let own = LogVersion::NEWEST.number();
+        let supported = LogVersion::NEWEST.number();
         let cases = [
             (None, TooOld::Operation(1)),
             (Some(Operation::Auth(wire_pb::AuthChange { change: None })), TooOld::Operation(1)),
-            (Some(raise(own + 1)), TooOld::Version { cluster: own + 1, own }),
+            (
+                Some(raise(supported + 1)),
+                TooOld::Version { cluster: supported + 1, own: supported },
+            ),
         ];
         for (unknown, wanted) in cases {
             let put =
@@ -111,16 +114,16 @@ mod tests {
                 log_id: LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: 1 },
                 payload,
             };
-            let mut real = Real::new();
-            let applied = real.state.as_ref().unwrap().apply(vec![entry]);
+            let mut store = TestState::new();
+            let applied = store.state.as_ref().unwrap().apply(vec![entry]);
             assert!(
                 matches!(applied, Err(StateError::TooOld(why)) if why == wanted),
                 "{applied:?}"
             );
-            real.state.as_ref().unwrap().flush().unwrap();
-            let again = real.open();
+            store.state.as_ref().unwrap().flush().unwrap();
+            let reopened = store.open();
             assert_eq!(
-                (again.applied().0, again.current_revision()),
+                (reopened.applied().0, reopened.current_revision()),
                 (None, 1),
                 "the state stays before the entry, so a newer build can apply it"
             );
@@ -129,17 +132,17 @@ mod tests {
 
     #[test]
     fn newer_log_version_is_rejected_but_not_reported_as_corruption() {
-        let real = Real::new();
-        let database = real.state.as_ref().unwrap().database();
+        let store = TestState::new();
+        let database = store.state.as_ref().unwrap().database();
         let newer = wire_pb::RaiseLogVersion { version: LogVersion::NEWEST.number() + 1 };
         database
             .db
             .put_cf(&database.family(META).unwrap(), LOG_VERSION, newer.encode_to_vec())
             .unwrap();
-        let refused = database.load().unwrap_err();
+        let error = database.load().unwrap_err();
         assert!(
-            !refused.is_damage() && refused.to_string().contains("too old for its cluster"),
-            "{refused}"
+            !error.is_corruption() && error.to_string().contains("too old for its cluster"),
+            "{error}"
         );
     }
 }

@@ -11,57 +11,61 @@ use kontiki_proto::mvccpb::KeyValue;
 
 use crate::limits::{LOOKUPS_BYTES_MAX, LOOKUPS_MAX};
 
-/// The bounds of the writes that [`Lookups::written`] keeps.
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::LookupCache as Lookups;
+
+/// The bounds of the writes that [`LookupCache::record_write`] keeps.
 const REWRITTEN_VERSION_MIN: i64 = 3;
 const REWRITTEN_BYTES_MAX: usize = 1024;
 
-type Found = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
+type Generation = HashMap<Bytes, Option<KeyValue>, ahash::RandomState>;
 
 /// Caches the latest version of keys, or their absence, in two generations. When the newer
 /// generation is full, it replaces the older generation. A hit promotes an entry to the newer
 /// generation.
 #[derive(Clone, Debug, Default)]
-pub struct Lookups {
-    newer: Found,
-    older: Found,
+pub struct LookupCache {
+    newer: Generation,
+    older: Generation,
     /// Bytes in the newer generation.
     bytes: usize,
 }
 
-impl Lookups {
+impl LookupCache {
     /// Returns the cached lookup; `Some(None)` means that the key does not exist.
     pub fn get(&mut self, key: &Bytes) -> Option<Option<KeyValue>> {
-        if let Some(found) = self.newer.get(key) {
-            return Some(found.clone());
+        if let Some(cached) = self.newer.get(key) {
+            return Some(cached.clone());
         }
-        let (key, found) = self.older.remove_entry(key)?;
-        self.keep(key, found.clone());
-        Some(found)
+        let (key, cached) = self.older.remove_entry(key)?;
+        self.store(key, cached.clone());
+        Some(cached)
     }
 
     /// Caches the result of a database lookup.
-    pub fn insert(&mut self, key: &Bytes, found: Option<&KeyValue>) {
+    pub fn insert(&mut self, key: &Bytes, cached: Option<&KeyValue>) {
         // Copy the key, because it is a slice of its request and would keep the whole request in
         // memory.
         let key = Bytes::copy_from_slice(key);
-        let found = found.map(|kv| KeyValue { key: key.clone(), ..kv.clone() });
-        self.keep(key, found);
+        let cached = cached.map(|kv| KeyValue { key: key.clone(), ..kv.clone() });
+        self.store(key, cached);
     }
 
     /// Invalidates a key that is about to change.
-    pub fn forget(&mut self, key: &Bytes) {
+    pub fn invalidate(&mut self, key: &Bytes) {
         self.remove(key);
     }
 
     /// Records a write. A cached key stays cached if it is small and rewritten repeatedly, like a
     /// node's Lease. Such a key has versions in every table, which makes it the most expensive to
     /// look up.
-    pub(super) fn written(&mut self, kv: &KeyValue) {
+    pub(super) fn record_write(&mut self, kv: &KeyValue) {
         if let Some(key) = self.remove(&kv.key)
             && kv.version >= REWRITTEN_VERSION_MIN
             && kv.value.len() <= REWRITTEN_BYTES_MAX
         {
-            self.keep(
+            self.store(
                 key.clone(),
                 Some(KeyValue { key, value: Bytes::copy_from_slice(&kv.value), ..*kv }),
             );
@@ -73,22 +77,22 @@ impl Lookups {
         let newer = self
             .newer
             .remove_entry(key)
-            .inspect(|(key, found)| self.bytes -= size(key, found.as_ref()));
+            .inspect(|(key, cached)| self.bytes -= size(key, cached.as_ref()));
         newer.or_else(|| self.older.remove_entry(key)).map(|(key, _)| key)
     }
 
-    fn keep(&mut self, key: Bytes, found: Option<KeyValue>) {
+    fn store(&mut self, key: Bytes, cached: Option<KeyValue>) {
         if self.newer.len() >= LOOKUPS_MAX || self.bytes >= LOOKUPS_BYTES_MAX {
             self.older = std::mem::take(&mut self.newer);
             self.bytes = 0;
         }
-        self.bytes += size(&key, found.as_ref());
-        self.newer.insert(key, found);
+        self.bytes += size(&key, cached.as_ref());
+        self.newer.insert(key, cached);
     }
 }
 
-fn size(key: &Bytes, found: Option<&KeyValue>) -> usize {
-    key.len() + found.map_or(0, |kv| kv.value.len())
+fn size(key: &Bytes, cached: Option<&KeyValue>) -> usize {
+    key.len() + cached.map_or(0, |kv| kv.value.len())
 }
 
 #[cfg(test)]
@@ -101,12 +105,12 @@ mod tests {
 
     #[test]
     fn hot_key_stays_cached_and_entry_count_is_bounded() {
-        let mut lookups = Lookups::default();
-        let often = KeyValue { key: "often".into(), version: 3, ..KeyValue::default() };
-        lookups.insert(&often.key, Some(&often));
+        let mut lookups = LookupCache::default();
+        let hot_key = KeyValue { key: "often".into(), version: 3, ..KeyValue::default() };
+        lookups.insert(&hot_key.key, Some(&hot_key));
         for number in 0..LOOKUPS_MAX * 5 {
             lookups.insert(&key(number), None);
-            assert_eq!(lookups.get(&often.key), Some(Some(often.clone())));
+            assert_eq!(lookups.get(&hot_key.key), Some(Some(hot_key.clone())));
             assert!(lookups.newer.len() + lookups.older.len() <= 2 * LOOKUPS_MAX);
         }
         assert_eq!(lookups.get(&key(0)), None, "forgotten");
@@ -119,7 +123,7 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_by_value_size() {
-        let mut lookups = Lookups::default();
+        let mut lookups = LookupCache::default();
         let value = Bytes::from(vec![0; LOOKUPS_BYTES_MAX]);
         for number in 0..10 {
             let kv = KeyValue { key: key(number), value: value.clone(), ..KeyValue::default() };
@@ -133,7 +137,7 @@ mod tests {
         for (version, length, stays) in
             [(9, 10, true), (1, 10, false), (0, 0, false), (9, REWRITTEN_BYTES_MAX + 1, false)]
         {
-            let mut lookups = Lookups::default();
+            let mut lookups = LookupCache::default();
             lookups.insert(&key(0), Some(&KeyValue { value: "old".into(), ..KeyValue::default() }));
             let kv = KeyValue {
                 key: key(0),
@@ -141,7 +145,7 @@ mod tests {
                 value: vec![1; length].into(),
                 ..KeyValue::default()
             };
-            lookups.written(&kv);
+            lookups.record_write(&kv);
             assert_eq!(
                 lookups.get(&key(0)),
                 stays.then_some(Some(kv)),
@@ -152,13 +156,13 @@ mod tests {
 
     #[test]
     fn forget_invalidates_key_in_either_generation() {
-        let mut lookups = Lookups::default();
+        let mut lookups = LookupCache::default();
         for number in 0..=LOOKUPS_MAX {
             lookups.insert(&key(number), None);
         }
         assert!(!lookups.older.is_empty() && !lookups.newer.is_empty());
         for number in [0, LOOKUPS_MAX] {
-            lookups.forget(&key(number));
+            lookups.invalidate(&key(number));
             assert_eq!(lookups.get(&key(number)), None);
         }
     }

@@ -8,7 +8,7 @@ use kontiki_proto::mvccpb::KeyValue;
 use super::apply::Writer;
 use super::database::StateError;
 use super::range_scan;
-use super::view::{self, Wanted};
+use super::view::{self, ScanOptions};
 use crate::error::Error;
 use crate::limits::{
     IN_PLACE_KEYS_MAX, LEASE_TTL_SECONDS_MAX, LEASE_TTL_SECONDS_MIN, RECENT_EVENTS_BYTES_MAX,
@@ -16,24 +16,28 @@ use crate::limits::{
 use crate::mvcc::range::{KeyRange, RangeEnd};
 use crate::mvcc::{compare, select};
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::resolve_revision as readable;
+
 /// The outer error is a storage failure that stops the member; the inner one is returned to the
 /// client.
-type Answer<T> = Result<Result<T, Error>, StateError>;
+type OperationResult<T> = Result<Result<T, Error>, StateError>;
 
 /// Resolves a read's requested revision. Fails if it is in the future or compacted.
-pub fn readable(wanted: i64, current: i64, compacted: i64) -> Result<i64, Error> {
-    match wanted {
-        wanted if wanted > current => Err(Error::FutureRevision),
-        wanted if wanted <= 0 => Ok(current),
-        wanted if wanted < compacted => Err(Error::Compacted),
-        wanted => Ok(wanted),
+pub fn resolve_revision(requested: i64, current: i64, compacted: i64) -> Result<i64, Error> {
+    match requested {
+        requested if requested > current => Err(Error::FutureRevision),
+        requested if requested <= 0 => Ok(current),
+        requested if requested < compacted => Err(Error::Compacted),
+        requested => Ok(requested),
     }
 }
 
 impl Writer<'_> {
-    pub(super) fn put(&mut self, request: &pb::PutRequest) -> Answer<pb::PutResponse> {
-        if let Err(refused) = self.check_put(request)? {
-            return Ok(Err(refused));
+    pub(super) fn put(&mut self, request: &pb::PutRequest) -> OperationResult<pb::PutResponse> {
+        if let Err(error) = self.check_put(request)? {
+            return Ok(Err(error));
         }
         Ok(Ok(self.write_put(request)?))
     }
@@ -43,34 +47,39 @@ impl Writer<'_> {
         request: &pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, StateError> {
         let range = KeyRange::new(&request.key, &request.range_end);
-        let everything = Wanted { revision: self.current_revision(), limit: None, values: true };
-        let found = if range.end == RangeEnd::Single || request.prev_kv {
-            self.scan(&range, everything)?
+        let options = ScanOptions { revision: self.current_revision(), limit: None, values: true };
+        let result = if range.end == RangeEnd::Single || request.prev_kv {
+            self.scan(&range, options)?
         } else {
-            crate::blocking::here(|| {
-                range_scan::removable(self.database, &self.overlay, &range, everything.revision)
+            crate::blocking::run_in_place(|| {
+                range_scan::collect_for_delete(
+                    self.database,
+                    &self.overlay,
+                    &range,
+                    options.revision,
+                )
             })?
         };
-        let prev_kvs = if request.prev_kv { found.kvs.clone() } else { vec![] };
-        for previous in found.kvs {
+        let prev_kvs = if request.prev_kv { result.kvs.clone() } else { vec![] };
+        for previous in result.kvs {
             self.remove(previous);
         }
         Ok(pb::DeleteRangeResponse {
             header: None,
-            deleted: i64::try_from(found.count).unwrap_or(i64::MAX),
+            deleted: i64::try_from(result.count).unwrap_or(i64::MAX),
             prev_kvs,
         })
     }
 
     /// Executes a transaction. All comparisons, including nested ones, are evaluated against the
     /// state before the transaction.
-    pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> Answer<pb::TxnResponse> {
+    pub(super) fn txn(&mut self, request: &pb::TxnRequest) -> OperationResult<pb::TxnResponse> {
         let mut path = Vec::new();
-        self.choose(request, &mut path)?;
-        if let Err(refused) = self.check(request, &mut path.iter())? {
-            return Ok(Err(refused));
+        self.choose_branches(request, &mut path)?;
+        if let Err(error) = self.check_txn(request, &mut path.iter())? {
+            return Ok(Err(error));
         }
-        Ok(Ok(self.run(request, &mut path.iter())?))
+        Ok(Ok(self.run_txn(request, &mut path.iter())?))
     }
 
     pub(super) fn lease_grant(&mut self, id: i64, ttl: i64) -> Result<i64, Error> {
@@ -85,19 +94,19 @@ impl Writer<'_> {
         Ok(ttl)
     }
 
-    pub(super) fn lease_revoke(&mut self, request: &LeaseRevoke) -> Answer<()> {
-        let meant = self
+    pub(super) fn lease_revoke(&mut self, request: &LeaseRevoke) -> OperationResult<()> {
+        let matching_id = self
             .memory
             .leases
             .get(&request.id)
-            .filter(|lease| lease.is_meant(request.granted))
+            .filter(|lease| lease.matches_grant(request.granted))
             .map(|_| request.id);
-        let Some(lease) = meant.and_then(|id| self.remove_lease(id)) else {
+        let Some(lease) = matching_id.and_then(|id| self.remove_lease(id)) else {
             return Ok(Err(Error::LeaseNotFound));
         };
-        let is_long = self.overlay.len() + lease.keys.len() > IN_PLACE_KEYS_MAX;
+        let is_large = self.overlay.len() + lease.keys.len() > IN_PLACE_KEYS_MAX;
         let remove = || lease.keys.into_iter().try_for_each(|key| self.remove_key(&key));
-        if is_long { crate::blocking::here(remove) } else { remove() }.map(Ok)
+        if is_large { crate::blocking::run_in_place(remove) } else { remove() }.map(Ok)
     }
 
     fn remove_key(&mut self, key: &Bytes) -> Result<(), StateError> {
@@ -115,11 +124,11 @@ impl Writer<'_> {
         }
         self.removed_bytes += previous.value.len();
         let mod_revision = self.next_revision();
-        let gone = KeyValue { key: previous.key.clone(), mod_revision, ..Default::default() };
-        self.write(gone, Some(previous));
+        let tombstone = KeyValue { key: previous.key.clone(), mod_revision, ..Default::default() };
+        self.write(tombstone, Some(previous));
     }
 
-    fn check_put(&mut self, request: &pb::PutRequest) -> Answer<()> {
+    fn check_put(&mut self, request: &pb::PutRequest) -> OperationResult<()> {
         if (request.ignore_value || request.ignore_lease) && self.latest(&request.key)?.is_none() {
             return Ok(Err(Error::KeyNotFound));
         }
@@ -149,17 +158,21 @@ impl Writer<'_> {
         Ok(pb::PutResponse { header: None, prev_kv })
     }
 
-    fn choose(&mut self, request: &pb::TxnRequest, path: &mut Vec<bool>) -> Result<(), StateError> {
+    fn choose_branches(
+        &mut self,
+        request: &pb::TxnRequest,
+        path: &mut Vec<bool>,
+    ) -> Result<(), StateError> {
         let mut succeeded = true;
         for condition in &request.compare {
             let range = KeyRange::new(&condition.key, &condition.range_end);
-            let everything =
-                Wanted { revision: self.current_revision(), limit: None, values: true };
+            let options =
+                ScanOptions { revision: self.current_revision(), limit: None, values: true };
             let holds = if range.end == RangeEnd::Single {
-                compare::holds(condition, &self.scan(&range, everything)?.kvs)
+                compare::holds(condition, &self.scan(&range, options)?.kvs)
             } else {
-                crate::blocking::here(|| {
-                    range_scan::holds(self.database, &self.overlay, condition, everything.revision)
+                crate::blocking::run_in_place(|| {
+                    range_scan::holds(self.database, &self.overlay, condition, options.revision)
                 })?
             };
             if !holds {
@@ -170,25 +183,26 @@ impl Writer<'_> {
         path.push(succeeded);
         for operation in branch(request, succeeded) {
             if let Some(Request::RequestTxn(nested)) = &operation.request {
-                self.choose(nested, path)?;
+                self.choose_branches(nested, path)?;
             }
         }
         Ok(())
     }
 
-    fn check<'a>(
+    fn check_txn<'a>(
         &mut self,
         request: &pb::TxnRequest,
         path: &mut impl Iterator<Item = &'a bool>,
-    ) -> Answer<()> {
+    ) -> OperationResult<()> {
         let succeeded = path.next().copied().unwrap_or(false);
         for operation in branch(request, succeeded) {
             let checked = match &operation.request {
                 Some(Request::RequestRange(nested)) => {
-                    readable(nested.revision, self.memory.revision, self.memory.compacted).map(drop)
+                    resolve_revision(nested.revision, self.memory.revision, self.memory.compacted)
+                        .map(drop)
                 }
                 Some(Request::RequestPut(nested)) => self.check_put(nested)?,
-                Some(Request::RequestTxn(nested)) => self.check(nested, path)?,
+                Some(Request::RequestTxn(nested)) => self.check_txn(nested, path)?,
                 Some(Request::RequestDeleteRange(_)) | None => Ok(()),
             };
             if checked.is_err() {
@@ -200,7 +214,7 @@ impl Writer<'_> {
 
     /// Executes the chosen branches. The header is left empty: the request handler fills it in,
     /// except for nested transactions, as in etcd.
-    fn run<'a>(
+    fn run_txn<'a>(
         &mut self,
         request: &pb::TxnRequest,
         path: &mut impl Iterator<Item = &'a bool>,
@@ -224,7 +238,9 @@ impl Writer<'_> {
                     response.header = self.header();
                     Response::ResponseDeleteRange(response)
                 }
-                Some(Request::RequestTxn(nested)) => Response::ResponseTxn(self.run(nested, path)?),
+                Some(Request::RequestTxn(nested)) => {
+                    Response::ResponseTxn(self.run_txn(nested, path)?)
+                }
                 None => continue,
             };
             responses.push(pb::ResponseOp { response: Some(response) });
@@ -237,14 +253,14 @@ impl Writer<'_> {
         let current = self.current_revision();
         let revision = if request.revision <= 0 { current } else { request.revision };
         let range = KeyRange::new(&request.key, &request.range_end);
-        let found = if range.end == RangeEnd::Single {
-            self.scan(&range, range_scan::wanted(request, revision))?
+        let result = if range.end == RangeEnd::Single {
+            self.scan(&range, range_scan::scan_options(request, revision))?
         } else {
-            crate::blocking::here(|| {
-                range_scan::found(self.database, &self.overlay, request, revision)
+            crate::blocking::run_in_place(|| {
+                range_scan::collect(self.database, &self.overlay, request, revision)
             })?
         };
-        Ok(select::finish(request, found.kvs, i64::try_from(found.count).unwrap_or(i64::MAX)))
+        Ok(select::finish(request, result.kvs, i64::try_from(result.count).unwrap_or(i64::MAX)))
     }
 
     /// Inside a transaction, a header contains only the revision.
@@ -264,7 +280,7 @@ pub fn read_only(
     request: &pb::TxnRequest,
     current: i64,
     compacted: i64,
-) -> Answer<pb::TxnResponse> {
+) -> OperationResult<pb::TxnResponse> {
     let overlay = view::Overlay::new();
     let mut succeeded = true;
     for condition in &request.compare {
@@ -275,20 +291,20 @@ pub fn read_only(
     for operation in branch(request, succeeded) {
         let response = match &operation.request {
             Some(Request::RequestRange(nested)) => {
-                let revision = match readable(nested.revision, current, compacted) {
+                let revision = match resolve_revision(nested.revision, current, compacted) {
                     Ok(revision) => revision,
-                    Err(refused) => return Ok(Err(refused)),
+                    Err(error) => return Ok(Err(error)),
                 };
-                let found = range_scan::found(database, &overlay, nested, revision)?;
-                let count = i64::try_from(found.count).unwrap_or(i64::MAX);
-                let mut response = select::finish(nested, found.kvs, count);
+                let result = range_scan::collect(database, &overlay, nested, revision)?;
+                let count = i64::try_from(result.count).unwrap_or(i64::MAX);
+                let mut response = select::finish(nested, result.kvs, count);
                 response.header = header;
                 Response::ResponseRange(response)
             }
             Some(Request::RequestTxn(nested)) => {
                 match read_only(database, nested, current, compacted)? {
                     Ok(response) => Response::ResponseTxn(response),
-                    Err(refused) => return Ok(Err(refused)),
+                    Err(error) => return Ok(Err(error)),
                 }
             }
             _ => continue,

@@ -10,45 +10,49 @@ use kontiki_proto::mvccpb::KeyValue;
 
 use super::database::{Database, StateError};
 use super::keys::Version;
-use super::view::{self, CopyArena, Found, Overlay, Wanted};
+use super::view::{self, CopyArena, Overlay, ScanOptions, ScanResult};
 use crate::limits::RECENT_EVENTS_BYTES_MAX;
 use crate::mvcc::range::KeyRange;
 use crate::mvcc::{compare, select};
 
 /// Returns the scan parameters for a range request.
 #[must_use]
-pub fn wanted(request: &pb::RangeRequest, revision: i64) -> Wanted {
+pub fn scan_options(request: &pb::RangeRequest, revision: i64) -> ScanOptions {
     let by_value = request.sort_target == SortTarget::Value as i32;
-    Wanted { revision, limit: select::scan_limit(request), values: !request.keys_only || by_value }
+    ScanOptions {
+        revision,
+        limit: select::scan_limit(request),
+        values: !request.keys_only || by_value,
+    }
 }
 
 /// Collects the keys and the count that [`select::finish`] needs to build a range response.
-pub fn found(
+pub fn collect(
     database: &Database,
     overlay: &Overlay,
     request: &pb::RangeRequest,
     revision: i64,
-) -> Result<Found, StateError> {
+) -> Result<ScanResult, StateError> {
     let range = KeyRange::new(&request.key, &request.range_end);
-    let wanted = wanted(request, revision);
+    let options = scan_options(request, revision);
     if request.count_only || select::is_plain(request) {
-        return view::scan(database, overlay, &range, wanted);
+        return view::scan(database, overlay, &range, options);
     }
-    let mut found = Found::default();
+    let mut result = ScanResult::default();
     let mut copies = CopyArena::default();
     // With a limit, allocate each copy separately: few keys are kept, and each would pin a whole
     // shared allocation.
     let mut copy = |bytes: &[u8]| {
-        if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.of(bytes) }
+        if request.limit > 0 { Bytes::copy_from_slice(bytes) } else { copies.copy(bytes) }
     };
     for_each_live_key(database, overlay, &range, revision, |version| {
-        found.count += 1;
-        if select::admits(request, version.create_revision, version.mod_revision) {
-            found.kvs.push(copied(version, wanted.values, &mut copy));
-            select::thin(request, &mut found.kvs);
+        result.count += 1;
+        if select::passes_filters(request, version.create_revision, version.mod_revision) {
+            result.kvs.push(copy_version(version, options.values, &mut copy));
+            select::prune(request, &mut result.kvs);
         }
     })?;
-    Ok(found)
+    Ok(result)
 }
 
 /// Whether a condition holds at a revision.
@@ -59,53 +63,63 @@ pub fn holds(
     revision: i64,
 ) -> Result<bool, StateError> {
     let by_value = condition.target == CompareTarget::Value as i32;
-    let mut so_far = None;
+    let mut all_hold = None;
     for_each_live_key(
         database,
         overlay,
         &KeyRange::new(&condition.key, &condition.range_end),
         revision,
         |version| {
-            let holds =
-                || compare::holds(condition, &[copied(version, by_value, Bytes::copy_from_slice)]);
-            so_far = Some(so_far.unwrap_or(true) && holds());
+            let holds = || {
+                compare::holds(
+                    condition,
+                    &[copy_version(version, by_value, Bytes::copy_from_slice)],
+                )
+            };
+            all_hold = Some(all_hold.unwrap_or(true) && holds());
         },
     )?;
-    Ok(so_far.unwrap_or_else(|| compare::holds(condition, &[])))
+    Ok(all_hold.unwrap_or_else(|| compare::holds(condition, &[])))
 }
 
 /// Returns the keys that a range deletion removes. Values are included until their total exceeds
 /// the capacity of recent history.
-pub fn removable(
+pub fn collect_for_delete(
     database: &Database,
     overlay: &Overlay,
     range: &KeyRange,
     revision: i64,
-) -> Result<Found, StateError> {
+) -> Result<ScanResult, StateError> {
     let mut kvs = Vec::new();
     let mut copies = CopyArena::default();
     let mut bytes = 0;
     for_each_live_key(database, overlay, range, revision, |version| {
-        kvs.push(copied(version, bytes <= RECENT_EVENTS_BYTES_MAX, |bytes| copies.of(bytes)));
+        kvs.push(copy_version(version, bytes <= RECENT_EVENTS_BYTES_MAX, |bytes| {
+            copies.copy(bytes)
+        }));
         bytes += version.value.len();
     })?;
-    Ok(Found { count: kvs.len(), kvs })
+    Ok(ScanResult { count: kvs.len(), kvs })
 }
 
-fn copied(found: &Version<'_>, with_value: bool, mut copy: impl FnMut(&[u8]) -> Bytes) -> KeyValue {
-    let Version { key, create_revision, mod_revision, version, value, lease } = *found;
+fn copy_version(
+    stored: &Version<'_>,
+    with_value: bool,
+    mut copy: impl FnMut(&[u8]) -> Bytes,
+) -> KeyValue {
+    let Version { key, create_revision, mod_revision, version, value, lease } = *stored;
     let key = copy(key);
     let value = if with_value { copy(value) } else { Bytes::new() };
     KeyValue { key, create_revision, mod_revision, version, value, lease }
 }
 
-/// Calls `call` for each live key of a range in key order, merging stored and pending writes.
+/// Calls `callback` for each live key of a range in key order, merging stored and pending writes.
 fn for_each_live_key(
     database: &Database,
     overlay: &Overlay,
     range: &KeyRange,
     revision: i64,
-    mut call: impl FnMut(&Version<'_>),
+    mut callback: impl FnMut(&Version<'_>),
 ) -> Result<(), StateError> {
     let mut pending = view::pending_within(overlay, range, revision).peekable();
     view::visit(database, range, revision, usize::MAX, |stored| {
@@ -113,14 +127,14 @@ fn for_each_live_key(
         while let Some(kv) = pending.next_if(|kv| kv.key.as_ref() <= stored.key) {
             is_replaced = kv.key == stored.key;
             if kv.version > 0 {
-                call(&kv.into());
+                callback(&kv.into());
             }
         }
         if !is_replaced {
-            call(stored);
+            callback(stored);
         }
     })?;
-    pending.filter(|kv| kv.version > 0).for_each(|kv| call(&kv.into()));
+    pending.filter(|kv| kv.version > 0).for_each(|kv| callback(&kv.into()));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use bytes::BufMut;
 use kontiki_proto::etcdserverpb as pb;
 use prost::Message;
 
-use super::encoded::{self, Answer};
+use super::encoded::{self, ResponseEncoder};
 use super::keys::Version;
 use super::operations;
 use super::range_scan;
@@ -19,7 +19,7 @@ use crate::mvcc::select;
 use crate::watch::History;
 
 /// Maximum attempts of a read that races with compactions.
-const READS_MAX: u32 = 10;
+const READ_ATTEMPTS_MAX: u32 = 10;
 
 impl State {
     /// Reads the current state, retrying if a concurrent compaction or snapshot installation may
@@ -29,8 +29,8 @@ impl State {
         &self,
         mut read: impl FnMut(&ReadView) -> Result<(i64, T), Error>,
     ) -> Result<T, Error> {
-        for _ in 0..READS_MAX {
-            let (oldest, found) = read(&self.present())?;
+        for _ in 0..READ_ATTEMPTS_MAX {
+            let (oldest, found) = read(&self.read_view())?;
             if oldest >= self.compacted() {
                 return Ok(found);
             }
@@ -40,46 +40,59 @@ impl State {
 
     /// Serves a range request from local state.
     pub fn range(&self, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.read_consistent(|present| {
-            let revision =
-                operations::readable(request.revision, present.revision, present.compacted)?;
-            let found = range_scan::found(&present.database, &Overlay::new(), request, revision)
-                .map_err(|error| self.unreadable(&error))?;
+        self.read_consistent(|snapshot| {
+            let revision = operations::resolve_revision(
+                request.revision,
+                snapshot.revision,
+                snapshot.compacted,
+            )?;
+            let found = range_scan::collect(&snapshot.database, &Overlay::new(), request, revision)
+                .map_err(|error| self.report_read_error(&error))?;
             let count = i64::try_from(found.count).unwrap_or(i64::MAX);
             let mut response = select::finish(request, found.kvs, count);
-            response.header = Some(self.header(present.revision));
+            response.header = Some(self.header(snapshot.revision));
             Ok((revision, response))
         })
     }
 
-    /// Like [`Self::range`], but returns the encoded response after `room` reserved bytes. Blocks
-    /// while an identical read is in progress.
-    pub fn range_encoded(&self, request: &pb::RangeRequest, room: usize) -> Result<Encoded, Error> {
+    /// Like [`Self::range`], but returns the encoded response after `prefix_bytes` reserved bytes.
+    /// Blocks while an identical read is in progress.
+    pub fn range_encoded(
+        &self,
+        request: &pb::RangeRequest,
+        prefix_bytes: usize,
+    ) -> Result<Encoded, Error> {
         let Some(limit) = select::plain_limit(request) else {
-            let answer = self.range(request)?;
-            let mut bytes = Vec::with_capacity(room + answer.encoded_len());
-            bytes.put_bytes(0, room);
-            answer.encode_raw(&mut bytes);
+            let response = self.range(request)?;
+            let mut bytes = Vec::with_capacity(prefix_bytes + response.encoded_len());
+            bytes.put_bytes(0, prefix_bytes);
+            response.encode_raw(&mut bytes);
             return Ok(vec![bytes].into());
         };
         let range = KeyRange::new(&request.key, &request.range_end);
         if range.end != RangeEnd::Single {
-            return self.range_shared(request, &range, limit, room);
+            return self.range_shared(request, &range, limit, prefix_bytes);
         }
-        self.read_consistent(|present| {
-            let revision =
-                operations::readable(request.revision, present.revision, present.compacted)?;
-            let mut answer = Answer::new(encoded::head(room, &self.header(present.revision)));
+        self.read_consistent(|snapshot| {
+            let revision = operations::resolve_revision(
+                request.revision,
+                snapshot.revision,
+                snapshot.compacted,
+            )?;
+            let mut encoder = ResponseEncoder::new(encoded::encode_header(
+                prefix_bytes,
+                &self.header(snapshot.revision),
+            ));
             let count = match self.recent_version(&range.start, revision) {
                 Some(found) => {
-                    found.iter().take(limit).for_each(|kv| add(request, &mut answer, &kv.into()));
+                    found.iter().take(limit).for_each(|kv| add(request, &mut encoder, &kv.into()));
                     usize::from(found.is_some())
                 }
-                None => self.visit(present, &range, revision, limit, |found| {
-                    add(request, &mut answer, found)
+                None => self.visit(snapshot, &range, revision, limit, |found| {
+                    add(request, &mut encoder, found)
                 })?,
             };
-            Ok((revision, finish(request, answer, limit, count).into()))
+            Ok((revision, finish(request, encoder, limit, count).into()))
         })
     }
 
@@ -89,23 +102,23 @@ impl State {
         request: &pb::RangeRequest,
         range: &KeyRange,
         limit: usize,
-        room: usize,
+        prefix_bytes: usize,
     ) -> Result<Encoded, Error> {
         // The response must include all writes up to this point.
-        let now = self.present();
-        operations::readable(request.revision, now.revision, now.compacted)?;
+        let current = self.read_view();
+        operations::resolve_revision(request.revision, current.revision, current.compacted)?;
         loop {
-            let shared = self.answers.join(request);
+            let shared = self.shared_responses.join(request);
             let body = shared
                 .read(|| self.body(request, range, limit))
-                .inspect_err(|_| self.answers.leave(request, &shared))?;
-            if request.revision > 0 || self.is_unchanged(range, body.revision, now.revision) {
-                let header = self.header(body.revision.max(now.revision));
-                return Ok(Encoded::joined(encoded::head(room, &header), shared));
+                .inspect_err(|_| self.shared_responses.leave(request, &shared))?;
+            if request.revision > 0 || self.is_unchanged(range, body.revision, current.revision) {
+                let header = self.header(body.revision.max(current.revision));
+                return Ok(Encoded::joined(encoded::encode_header(prefix_bytes, &header), shared));
             }
-            // The shared response is stale, so unregister it. The next read starts after `now`, so
-            // one retry is enough.
-            self.answers.leave(request, &shared);
+            // The shared response is stale, so unregister it. The next read starts after `current`,
+            // so one retry is enough.
+            self.shared_responses.leave(request, &shared);
         }
     }
 
@@ -116,30 +129,34 @@ impl State {
         range: &KeyRange,
         limit: usize,
     ) -> Result<Body, Error> {
-        self.read_consistent(|present| {
-            let revision =
-                operations::readable(request.revision, present.revision, present.compacted)?;
-            let mut answer = Answer::new(Vec::with_capacity(encoded::FIRST_BYTES));
-            let count = self
-                .visit(present, range, revision, limit, |found| add(request, &mut answer, found))?;
-            let chunks = finish(request, answer, limit, count)
+        self.read_consistent(|snapshot| {
+            let revision = operations::resolve_revision(
+                request.revision,
+                snapshot.revision,
+                snapshot.compacted,
+            )?;
+            let mut encoder = ResponseEncoder::new(Vec::with_capacity(encoded::FIRST_CHUNK_BYTES));
+            let count = self.visit(snapshot, range, revision, limit, |found| {
+                add(request, &mut encoder, found)
+            })?;
+            let chunks = finish(request, encoder, limit, count)
                 .into_iter()
-                .map(buffer_pool::written)
+                .map(buffer_pool::into_bytes)
                 .collect();
-            Ok((revision, Body { revision: present.revision, pieces: chunks }))
+            Ok((revision, Body { revision: snapshot.revision, pieces: chunks }))
         })
     }
 
     fn visit(
         &self,
-        present: &ReadView,
+        snapshot: &ReadView,
         range: &KeyRange,
         revision: i64,
         limit: usize,
-        call: impl FnMut(&Version<'_>),
+        callback: impl FnMut(&Version<'_>),
     ) -> Result<usize, Error> {
-        view::visit(&present.database, range, revision, limit, call)
-            .map_err(|error| self.unreadable(&error))
+        view::visit(&snapshot.database, range, revision, limit, callback)
+            .map_err(|error| self.report_read_error(&error))
     }
 
     /// Whether a read is cheap enough to run on the calling thread.
@@ -150,10 +167,10 @@ impl State {
 
     /// Serves a read-only transaction.
     pub fn read_only_txn(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.read_consistent(|present| {
-            let ReadView { database, revision, compacted } = present;
-            let answer = operations::read_only(database, request, *revision, *compacted);
-            let mut response = answer.map_err(|error| self.unreadable(&error))??;
+        self.read_consistent(|snapshot| {
+            let ReadView { database, revision, compacted } = snapshot;
+            let result = operations::read_only(database, request, *revision, *compacted);
+            let mut response = result.map_err(|error| self.report_read_error(&error))??;
             response.header = Some(self.header(*revision));
             // The transaction may have read any revision back to the compacted one.
             Ok((*compacted, response))
@@ -165,18 +182,19 @@ impl State {
         &self,
         revision: i64,
     ) -> Result<kontiki_proto::kontiki::store::v1::HashResponse, Error> {
-        self.read_consistent(|present| {
-            let at = operations::readable(revision, present.revision, present.compacted)?;
-            let hash =
-                view::digest(&present.database, at).map_err(|error| self.unreadable(&error))?;
-            let compact_revision = present.compacted;
-            let last_revision = present.revision;
+        self.read_consistent(|snapshot| {
+            let read_revision =
+                operations::resolve_revision(revision, snapshot.revision, snapshot.compacted)?;
+            let hash = view::digest(&snapshot.database, read_revision)
+                .map_err(|error| self.report_read_error(&error))?;
+            let compact_revision = snapshot.compacted;
+            let last_revision = snapshot.revision;
             Ok((
-                at,
+                read_revision,
                 kontiki_proto::kontiki::store::v1::HashResponse {
                     hash,
                     compact_revision,
-                    revision: at,
+                    revision: read_revision,
                     last_revision,
                 },
             ))
@@ -185,13 +203,18 @@ impl State {
 }
 
 /// Appends a key to the response, without its value if `keys_only` is set.
-fn add(request: &pb::RangeRequest, answer: &mut Answer, found: &Version<'_>) {
-    answer.add(&Version { value: if request.keys_only { &[] } else { found.value }, ..*found });
+fn add(request: &pb::RangeRequest, encoder: &mut ResponseEncoder, found: &Version<'_>) {
+    encoder.add(&Version { value: if request.keys_only { &[] } else { found.value }, ..*found });
 }
 
 /// Completes the response for a range of `count` keys, of which at most `limit` are returned.
-fn finish(request: &pb::RangeRequest, answer: Answer, limit: usize, count: usize) -> Vec<Vec<u8>> {
-    answer.finish(!request.count_only && count > limit, i64::try_from(count).unwrap_or(i64::MAX))
+fn finish(
+    request: &pb::RangeRequest,
+    encoder: ResponseEncoder,
+    limit: usize,
+    count: usize,
+) -> Vec<Vec<u8>> {
+    encoder.finish(!request.count_only && count > limit, i64::try_from(count).unwrap_or(i64::MAX))
 }
 
 #[cfg(test)]
@@ -201,13 +224,13 @@ mod tests {
 
     use kontiki_proto::kontiki::store::v1::proposal::Operation;
 
-    use super::super::compact::Pace;
-    use super::super::tests::Real;
+    use super::super::compact::Throttle;
+    use super::super::tests::TestState;
     use super::*;
 
     /// Returns the header revision and the key's `mod_revision` from each read path. Every revision
     /// modifies that key.
-    fn read_all_ways(state: &State) -> Vec<(i64, Option<i64>)> {
+    fn read_by_every_path(state: &State) -> Vec<(i64, Option<i64>)> {
         let one = pb::RangeRequest { key: "a".into(), ..Default::default() };
         let all = pb::RangeRequest { range_end: "b".into(), ..one.clone() };
         let nested =
@@ -224,14 +247,14 @@ mod tests {
             pb::RangeResponse::decode(state.range_encoded(request, 0).unwrap().concat().as_slice())
                 .unwrap()
         };
-        let answers = [
+        let responses = [
             state.range(&one).unwrap(),
             state.range(&all).unwrap(),
             encoded(&one),
             encoded(&all),
             within,
         ];
-        answers
+        responses
             .iter()
             .map(|found| {
                 (found.header.unwrap().revision, found.kvs.first().map(|kv| kv.mod_revision))
@@ -240,12 +263,12 @@ mod tests {
     }
 
     /// Reads concurrently with `work` and asserts that every response is consistent.
-    fn reading_meanwhile(state: &State, work: impl FnOnce()) {
+    fn read_concurrently(state: &State, work: impl FnOnce()) {
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    for (revision, found) in read_all_ways(state) {
+                    for (revision, found) in read_by_every_path(state) {
                         assert_eq!(found, Some(revision));
                     }
                 }
@@ -256,32 +279,32 @@ mod tests {
     }
 
     /// Updates the key and compacts all its earlier versions.
-    fn replace(real: &mut Real) {
-        real.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
-        let revision = real.state.as_ref().unwrap().current_revision();
-        real.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
-        real.state.as_ref().unwrap().clean_all(&Pace::default());
+    fn replace(store: &mut TestState) {
+        store.apply(&[Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() })]);
+        let revision = store.state.as_ref().unwrap().current_revision();
+        store.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
+        store.state.as_ref().unwrap().finish_compaction(&Throttle::default());
     }
 
     #[test]
     fn read_concurrent_with_compaction_is_consistent() {
-        let mut real = Real::new();
-        replace(&mut real);
-        let state = real.state.clone().unwrap();
-        reading_meanwhile(&state, || (0..1000).for_each(|_| replace(&mut real)));
+        let mut store = TestState::new();
+        replace(&mut store);
+        let state = store.state.clone().unwrap();
+        read_concurrently(&state, || (0..1000).for_each(|_| replace(&mut store)));
     }
 
     #[test]
     fn read_concurrent_with_snapshot_install_is_consistent() {
-        let mut sender = Real::new();
-        let mut receiver = Real::new();
+        let mut sender = TestState::new();
+        let mut receiver = TestState::new();
         replace(&mut receiver);
         let state = receiver.state.clone().unwrap();
-        reading_meanwhile(&state, || {
+        read_concurrently(&state, || {
             for _ in 0..20 {
                 replace(&mut sender);
                 replace(&mut sender);
-                let checkpoint = state.outgoing();
+                let checkpoint = state.outgoing_directory();
                 sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
                 state.install(checkpoint.path()).unwrap();
             }

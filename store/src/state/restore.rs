@@ -9,25 +9,29 @@ use super::apply::apply;
 use super::database::{
     ALARMS, APPLIED, ATTRIBUTES, COMPACTED, Database, META, REMOVED, RESTORED, REVISION, StateError,
 };
-use super::history::Recent;
+use super::history::RecentChanges;
 use crate::raft::types::{Entry, LeaderId, LogId, Membership, StoredMembership};
-use crate::service::identity::Begin;
+use crate::service::identity::Identity;
 
 /// Installs the new cluster's membership and deletes the old members' metadata and all alarms. A
 /// non-zero `bump` is added to the last revision and earlier history is marked compacted, so that
 /// clients that saw newer data must relist. If `bump` is `None`, the new cluster chooses its first
 /// revision through the log, because its members are restored separately and must agree.
-pub fn prepare(database: &Database, begin: &Begin, bump: Option<i64>) -> Result<(), StateError> {
+pub fn prepare(
+    database: &Database,
+    identity: &Identity,
+    bump: Option<i64>,
+) -> Result<(), StateError> {
     let voters: BTreeSet<u64> =
-        begin.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
-    let membership = Membership::new(vec![voters], begin.members.clone())
+        identity.members.iter().filter(|(_, peer)| !peer.learner).map(|(id, _)| *id).collect();
+    let membership = Membership::new(vec![voters], identity.members.clone())
         .map_err(|_| StateError::Damaged("new membership"))?;
     // Reset the term to 0: the new cluster's first vote has term 1 and must be newer than every
     // restored log ID.
-    let before_all = LeaderId { term: 0, node_id: 0 };
+    let initial_leader = LeaderId { term: 0, node_id: 0 };
     let memory = database.load()?;
     let applied =
-        memory.applied.map(|applied| LogId { leader_id: before_all, index: applied.index });
+        memory.applied.map(|applied| LogId { leader_id: initial_leader, index: applied.index });
     let meta = database.family(META)?;
     let mut batch = WriteBatch::default();
     for prefix in [ATTRIBUTES, REMOVED] {
@@ -70,6 +74,6 @@ pub fn catch_up(database: &Database, missing: Vec<Entry>) -> Result<(), StateErr
     if missing.is_empty() {
         return Ok(());
     }
-    apply(database, &mut database.load()?, &Recent::default(), missing)?;
+    apply(database, &mut database.load()?, &RecentChanges::default(), missing)?;
     database.flush()
 }

@@ -11,7 +11,7 @@ use super::keys;
 /// Bloom filter bits per key, for a false positive rate of about 1%.
 const FILTER_BITS: f64 = 10.0;
 /// Size of the memtable Bloom filter, as a fraction of the write buffer.
-const MEMTABLE_FILTER_PART: f64 = 0.05;
+const MEMTABLE_FILTER_RATIO: f64 = 0.05;
 /// Target SST file size. A lookup opens one file per level, so the number of files is kept small.
 const TABLE_BYTES: u64 = 32 << 20;
 /// Size of the base level below L0. Every L0 compaction rewrites the base level, so it is kept
@@ -29,7 +29,7 @@ const OPEN_FILES_MAX: i32 = 128;
 
 /// Incremental sync interval for SST files. Syncing a whole file at once would delay the Raft log's
 /// writes.
-const SYNCED_BYTES: u64 = 1 << 20;
+const BYTES_PER_SYNC: u64 = 1 << 20;
 
 /// The memory budget shared by all of a member's RocksDB databases.
 pub struct Budget {
@@ -71,7 +71,7 @@ impl Budget {
             options.set_env(env);
         }
         options.set_max_background_jobs(2);
-        options.set_bytes_per_sync(SYNCED_BYTES);
+        options.set_bytes_per_sync(BYTES_PER_SYNC);
         options.set_max_open_files(OPEN_FILES_MAX);
         // Use one table cache shard. The default of 64 shards holds two files per shard; with about
         // 30 files, some shard gets three, and every lookup then evicts and reopens files.
@@ -81,7 +81,7 @@ impl Budget {
         options.set_log_level(rocksdb::LogLevel::Warn);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
-        self.column(&mut options);
+        self.configure_column(&mut options);
         options
     }
 
@@ -89,7 +89,7 @@ impl Budget {
     #[must_use]
     pub fn column_options(&self) -> Options {
         let mut options = Options::default();
-        self.column(&mut options);
+        self.configure_column(&mut options);
         options
     }
 
@@ -101,22 +101,22 @@ impl Budget {
         let mut table = self.table();
         table.set_bloom_filter(FILTER_BITS, false);
         table.set_whole_key_filtering(false);
-        self.sized(&mut options, &table);
+        self.configure_sizes(&mut options, &table);
         // Levels are sized in stored bytes, and API objects compress well. An uncompressed base
         // level would hold few of them, and be merged into the next far more often. With one
         // compression for all levels, a file can move down unchanged.
         options.set_compression_per_level(&[DBCompressionType::Lz4]);
         options.set_prefix_extractor(SliceTransform::create(
             "kontiki.key",
-            keys::of_version,
+            keys::key_prefix,
             Some(keys::is_version),
         ));
-        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_PART);
+        options.set_memtable_prefix_bloom_ratio(MEMTABLE_FILTER_RATIO);
         options
     }
 
-    fn column(&self, options: &mut Options) {
-        self.sized(options, &self.table());
+    fn configure_column(&self, options: &mut Options) {
+        self.configure_sizes(options, &self.table());
     }
 
     fn table(&self) -> BlockBasedOptions {
@@ -130,7 +130,7 @@ impl Budget {
         table
     }
 
-    fn sized(&self, options: &mut Options, table: &BlockBasedOptions) {
+    fn configure_sizes(&self, options: &mut Options, table: &BlockBasedOptions) {
         options.set_block_based_table_factory(table);
         options.set_write_buffer_size(self.buffer_bytes);
         options.set_max_write_buffer_number(3);

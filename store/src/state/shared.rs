@@ -15,6 +15,10 @@ use parking_lot::Mutex;
 
 use crate::error::Error;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{SharedResponse as Shared, SharedResponses as Answers};
+
 /// Deduplication key: the request fields that determine the response for a given state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct RequestKey {
@@ -53,11 +57,11 @@ pub struct Body {
 
 /// A shared response that is being read or sent.
 #[derive(Debug, Default)]
-pub struct Shared {
+pub struct SharedResponse {
     body: OnceLock<Result<Body, Error>>,
 }
 
-impl Shared {
+impl SharedResponse {
     /// Returns the body. The first caller runs `read`; the others block until it finishes.
     pub fn read(&self, read: impl FnOnce() -> Result<Body, Error>) -> Result<&Body, Error> {
         self.body.get_or_init(read).as_ref().map_err(Clone::clone)
@@ -65,38 +69,38 @@ impl Shared {
 
     /// The body's chunks; empty until the read has succeeded.
     #[must_use]
-    pub fn pieces(&self) -> &[Bytes] {
+    pub fn chunks(&self) -> &[Bytes] {
         self.body.get().and_then(|body| body.as_ref().ok()).map_or(&[], |body| &body.pieces)
     }
 }
 
 /// Registry of in-flight shared responses.
 #[derive(Debug, Default)]
-pub struct Answers {
-    under_way: Mutex<HashMap<RequestKey, Weak<Shared>>>,
+pub struct SharedResponses {
+    in_flight: Mutex<HashMap<RequestKey, Weak<SharedResponse>>>,
 }
 
-impl Answers {
+impl SharedResponses {
     /// Returns the in-flight response to an identical request, or registers a new one.
-    pub fn join(&self, request: &pb::RangeRequest) -> Arc<Shared> {
+    pub fn join(&self, request: &pb::RangeRequest) -> Arc<SharedResponse> {
         let key = RequestKey::from(request);
-        let mut under_way = self.under_way.lock();
-        if let Some(shared) = under_way.get(&key).and_then(Weak::upgrade) {
+        let mut in_flight = self.in_flight.lock();
+        if let Some(shared) = in_flight.get(&key).and_then(Weak::upgrade) {
             return shared;
         }
-        under_way.retain(|_, shared| shared.strong_count() > 0);
+        in_flight.retain(|_, shared| shared.strong_count() > 0);
         let shared = Arc::default();
-        under_way.insert(key, Arc::downgrade(&shared));
+        in_flight.insert(key, Arc::downgrade(&shared));
         shared
     }
 
     /// Unregisters `old`, so that later requests cannot join it.
-    pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<Shared>) {
+    pub fn leave(&self, request: &pb::RangeRequest, old: &Arc<SharedResponse>) {
         let key = RequestKey::from(request);
-        let mut under_way = self.under_way.lock();
-        if under_way.get(&key).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old)))
+        let mut in_flight = self.in_flight.lock();
+        if in_flight.get(&key).is_some_and(|shared| std::ptr::eq(shared.as_ptr(), Arc::as_ptr(old)))
         {
-            under_way.remove(&key);
+            in_flight.remove(&key);
         }
     }
 }
@@ -107,12 +111,12 @@ pub struct Encoded {
     /// Leading chunks that belong to this response only.
     pub own: Vec<Vec<u8>>,
     /// The remaining chunks, shared with other responses.
-    pub shared: Option<Arc<Shared>>,
+    pub shared: Option<Arc<SharedResponse>>,
 }
 
 impl From<Vec<Vec<u8>>> for Encoded {
-    fn from(own: Vec<Vec<u8>>) -> Self {
-        Self { own, shared: None }
+    fn from(chunks: Vec<Vec<u8>>) -> Self {
+        Self { own: chunks, shared: None }
     }
 }
 
@@ -120,8 +124,8 @@ impl Encoded {
     /// Joins a header and a shared body. A short body is copied, so that the response is sent as
     /// one chunk.
     #[must_use]
-    pub fn joined(mut first: Vec<u8>, shared: Arc<Shared>) -> Self {
-        if let [chunk] = shared.pieces()
+    pub fn joined(mut first: Vec<u8>, shared: Arc<SharedResponse>) -> Self {
+        if let [chunk] = shared.chunks()
             && chunk.len() <= first.capacity() - first.len()
         {
             first.extend_from_slice(chunk);
@@ -134,14 +138,14 @@ impl Encoded {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let shared =
-            self.shared.as_ref().map_or(0, |shared| shared.pieces().iter().map(Bytes::len).sum());
+            self.shared.as_ref().map_or(0, |shared| shared.chunks().iter().map(Bytes::len).sum());
         self.own.iter().map(Vec::len).sum::<usize>() + shared
     }
 
     /// Concatenates all chunks.
     #[cfg(test)]
     pub fn concat(&self) -> Vec<u8> {
-        let shared = self.shared.iter().flat_map(|shared| shared.pieces()).map(AsRef::as_ref);
+        let shared = self.shared.iter().flat_map(|shared| shared.chunks()).map(AsRef::as_ref);
         self.own.iter().map(Vec::as_slice).chain(shared).collect::<Vec<_>>().concat()
     }
 }
@@ -149,13 +153,13 @@ impl Encoded {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use super::super::tests::Real;
+    use super::super::tests::TestState;
     use super::*;
     use kontiki_proto::kontiki::store::v1::proposal::Operation;
     use prost::Message;
 
-    fn put(real: &mut Real, key: &str, bytes: usize) {
-        real.apply(&[Operation::Put(pb::PutRequest {
+    fn put(store: &mut TestState, key: &str, bytes: usize) {
+        store.apply(&[Operation::Put(pb::PutRequest {
             key: key.to_owned().into(),
             value: vec![b'v'; bytes].into(),
             ..Default::default()
@@ -164,41 +168,42 @@ mod tests {
 
     #[test]
     fn shared_response_includes_all_earlier_writes() {
-        let mut real = Real::new();
+        let mut store = TestState::new();
         for key in ["b", "c", "d"] {
-            put(&mut real, key, 1000);
+            put(&mut store, key, 1000);
         }
         let all = pb::RangeRequest { key: "b".into(), range_end: "e".into(), ..Default::default() };
         let old = pb::RangeRequest { revision: 3, ..all.clone() };
-        let read = |real: &Real, request: &pb::RangeRequest| {
-            let state = real.state.as_ref().unwrap();
+        let read = |store: &TestState, request: &pb::RangeRequest| {
+            let state = store.state.as_ref().unwrap();
             let encoded = state.range_encoded(request, 0).unwrap();
-            let answer = pb::RangeResponse::decode(encoded.concat().as_slice()).unwrap();
-            assert_eq!(answer, state.range(request).unwrap());
+            let response = pb::RangeResponse::decode(encoded.concat().as_slice()).unwrap();
+            assert_eq!(response, state.range(request).unwrap());
             encoded.shared.unwrap()
         };
-        let first = read(&real, &all);
-        let then = read(&real, &old);
-        assert!(Arc::ptr_eq(&first, &read(&real, &all)), "nothing was written");
-        put(&mut real, "a", 1);
-        assert!(Arc::ptr_eq(&first, &read(&real, &all)), "no key in the range was written");
-        put(&mut real, "c", 1);
-        let second = read(&real, &all);
+        let first = read(&store, &all);
+        let then = read(&store, &old);
+        assert!(Arc::ptr_eq(&first, &read(&store, &all)), "nothing was written");
+        put(&mut store, "a", 1);
+        assert!(Arc::ptr_eq(&first, &read(&store, &all)), "no key in the range was written");
+        put(&mut store, "c", 1);
+        let second = read(&store, &all);
         assert!(!Arc::ptr_eq(&first, &second));
-        assert!(Arc::ptr_eq(&second, &read(&real, &all)));
+        assert!(Arc::ptr_eq(&second, &read(&store, &all)));
         assert!(
-            Arc::ptr_eq(&then, &read(&real, &old)),
+            Arc::ptr_eq(&then, &read(&store, &old)),
             "a response at a past revision stays shareable"
         );
         drop((first, second));
-        let reread = read(&real, &all);
+        let reread = read(&store, &all);
         drop(reread);
         assert_eq!(
-            real.state
+            store
+                .state
                 .as_ref()
                 .unwrap()
-                .answers
-                .under_way
+                .shared_responses
+                .in_flight
                 .lock()
                 .values()
                 .filter_map(Weak::upgrade)

@@ -18,13 +18,13 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::apply::{self, Change, Decided};
+use super::apply::{self, AppliedProposal, Change};
 use super::database::{Database, Lease, Memory, StateError};
 use super::directories;
 use super::fingerprint::Window;
-use super::history::{self, Recent};
+use super::history::{self, RecentChanges};
 use super::rocks::Budget;
-use super::shared::Answers;
+use super::shared::SharedResponses;
 use crate::auth::Auth;
 use crate::auth::tokens::Tokens;
 use crate::backup::Hashes;
@@ -35,7 +35,7 @@ use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::service::Divergence;
 use crate::watch::parking::Parking;
 use crate::watch::resume::{self, ResumeMode};
-use crate::watch::{Batch, History, Lost};
+use crate::watch::{Batch, History, WatchError};
 
 /// How long a thread waits for the apply lock before handing its other tasks to another worker.
 const INLINE_LOCK_TIMEOUT: Duration = Duration::from_millis(5);
@@ -70,12 +70,12 @@ pub struct State {
     /// Write-locked for the whole duration of an apply.
     pub(super) memory: RwLock<Memory>,
     /// Metadata needed by every request; only locked briefly.
-    pub(super) known: RwLock<RequestMetadata>,
-    recent: RwLock<Recent>,
+    pub(super) metadata: RwLock<RequestMetadata>,
+    recent: RwLock<RecentChanges>,
     /// Watches waiting for a write to their keys.
     pub(crate) parking: Arc<Parking>,
     /// Large range responses shared between clients.
-    pub(super) answers: Answers,
+    pub(super) shared_responses: SharedResponses,
     revision: watch::Sender<i64>,
     applied: watch::Sender<u64>,
     /// The last revision that subscribers were notified of.
@@ -92,7 +92,7 @@ pub struct State {
     /// The findings of the comparisons with other members.
     pub(crate) divergence: Mutex<Divergence>,
     /// Serializes physical compactions.
-    cleaning: Mutex<()>,
+    compaction_lock: Mutex<()>,
     /// Key change metrics since startup.
     changes: Changes,
     /// Cancelled on a fatal error.
@@ -119,7 +119,7 @@ pub(super) struct RequestMetadata {
 }
 
 impl RequestMetadata {
-    fn of(memory: &Memory, member: u64) -> Self {
+    fn new(memory: &Memory, member: u64) -> Self {
         let peer = memory.membership.membership().get_node(&member);
         Self {
             compacted: memory.compacted,
@@ -139,7 +139,7 @@ impl State {
         budget: Arc<Budget>,
         tokens: Arc<Tokens>,
     ) -> Result<Self, StateError> {
-        crate::directory::make(root)?;
+        crate::directory::create_durably(root)?;
         let name = directories::current(root)?;
         directories::remove_others(root, &name)?;
         let database = Database::open(&root.join(&name), &budget)?;
@@ -161,15 +161,15 @@ impl State {
             parking: Arc::new(Parking::new(memory.revision)),
             tokens,
             database: RwLock::new(Arc::new(database)),
-            known: RwLock::new(RequestMetadata::of(&memory, identity.member_id)),
+            metadata: RwLock::new(RequestMetadata::new(&memory, identity.member_id)),
             memory: RwLock::new(memory),
             recent: RwLock::default(),
-            answers: Answers::default(),
+            shared_responses: SharedResponses::default(),
             hashes: Hashes::default(),
             fingerprints: Mutex::new(fingerprints),
             scanning: Mutex::new(()),
             divergence: Mutex::default(),
-            cleaning: Mutex::new(()),
+            compaction_lock: Mutex::new(()),
             changes: Changes::default(),
             failed: CancellationToken::new(),
         })
@@ -189,38 +189,38 @@ impl State {
 
     /// Converts a read failure to a client error. Corruption also stops this member; the others
     /// have intact copies.
-    pub(crate) fn unreadable(&self, error: &StateError) -> Error {
-        let why = std::error::Error::source(error)
+    pub(crate) fn report_read_error(&self, error: &StateError) -> Error {
+        let message = std::error::Error::source(error)
             .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
-        if error.is_damage() {
+        if error.is_corruption() {
             tracing::error!(
-                error = why,
+                error = message,
                 "the state is damaged; remove this member's data and let it join again"
             );
             self.failed.cancel();
         } else {
-            tracing::error!(error = why, "cannot read the state");
+            tracing::error!(error = message, "cannot read the state");
         }
-        Error::Internal(why)
+        Error::Internal(message)
     }
 
     /// Applies entries; returns the results and whether they included a compaction. Subscribers are
-    /// not notified until [`Self::announce`].
-    pub fn apply(&self, entries: Vec<Entry>) -> Result<(Vec<Decided>, bool), StateError> {
+    /// not notified until [`Self::notify_subscribers`].
+    pub fn apply(&self, entries: Vec<Entry>) -> Result<(Vec<AppliedProposal>, bool), StateError> {
         let database = self.database();
-        let (applied, revision, index, known) = {
+        let (applied, revision, index, metadata) = {
             let mut memory = self.memory.write();
-            let (applied, steps) =
+            let (applied, deltas) =
                 apply::apply_recording(&database, &mut memory, &self.recent.read(), entries)?;
-            self.fingerprints.lock().extend(steps);
+            self.fingerprints.lock().extend(deltas);
             // Update before the apply becomes visible. Hold the lock until the revision is updated
             // too, because reads use both.
-            let known = applied.described.then(|| {
-                let mut known = self.known.write();
-                *known = RequestMetadata::of(&memory, self.identity.member_id);
-                known
+            let metadata = applied.described.then(|| {
+                let mut metadata = self.metadata.write();
+                *metadata = RequestMetadata::new(&memory, self.identity.member_id);
+                metadata
             });
-            (applied, memory.revision, memory.applied.map_or(0, |applied| applied.index), known)
+            (applied, memory.revision, memory.applied.map_or(0, |applied| applied.index), metadata)
         };
         for user in &applied.tokens_over {
             self.tokens.forget(user.as_deref());
@@ -228,12 +228,12 @@ impl State {
         for (user, token) in &applied.tokens {
             self.tokens.remember(user, token, std::time::Instant::now());
         }
-        self.count(&applied.changes);
+        self.record_metrics(&applied.changes);
         let changes: Vec<_> = applied.changes.into_iter().map(Arc::new).collect();
         // Extend recent history first: a watch that parks after the notification below finds these
         // changes there.
         self.recent.write().extend(changes.iter().cloned());
-        self.parking.tell(
+        self.parking.record_changes(
             changes
                 .iter()
                 .map(|change| (change.revision, history::keys_of(change).map(|kv| &kv.key))),
@@ -243,7 +243,7 @@ impl State {
             *current = revision;
             false
         });
-        drop(known);
+        drop(metadata);
         self.applied.send_if_modified(|current| {
             *current = index;
             false
@@ -253,15 +253,15 @@ impl State {
 
     /// Wakes the tasks waiting for applied changes. Called after the proposers have received their
     /// results: proposers go first because they are fewer and have less work to do.
-    pub fn announce(&self) {
+    pub fn notify_subscribers(&self) {
         self.revision.send_if_modified(|revision| {
             self.announced.swap(*revision, Ordering::Relaxed) != *revision
         });
-        self.parking.announce();
+        self.parking.notify_woken();
         self.applied.send_modify(|_| {});
     }
 
-    fn count(&self, changes: &[Change]) {
+    fn record_metrics(&self, changes: &[Change]) {
         let mut puts = 0;
         let mut put_bytes = 0;
         let mut deletes = 0;
@@ -290,13 +290,13 @@ impl State {
     }
 
     /// Takes a consistent view for a read.
-    pub(super) fn present(&self) -> ReadView {
+    pub(super) fn read_view(&self) -> ReadView {
         // Writers hold this lock until all three values are consistent.
-        let known = self.known.read();
+        let metadata = self.metadata.read();
         ReadView {
             database: self.database(),
             revision: self.current_revision(),
-            compacted: known.compacted,
+            compacted: metadata.compacted,
         }
     }
 
@@ -305,7 +305,7 @@ impl State {
     pub(super) fn memory(&self) -> RwLockReadGuard<'_, Memory> {
         self.memory
             .try_read_for(INLINE_LOCK_TIMEOUT)
-            .unwrap_or_else(|| crate::blocking::here(|| self.memory.read()))
+            .unwrap_or_else(|| crate::blocking::run_in_place(|| self.memory.read()))
     }
 
     /// The last applied position and membership.
@@ -348,7 +348,7 @@ impl State {
     /// The compacted revision.
     #[must_use]
     pub fn compacted(&self) -> i64 {
-        self.known.read().compacted
+        self.metadata.read().compacted
     }
 
     /// Returns a lease's TTLs and grant index without copying its keys.
@@ -371,36 +371,37 @@ impl State {
     /// checkpoint), in seconds.
     #[must_use]
     pub fn leases(&self) -> Vec<((i64, u64), i64, i64)> {
-        let left = |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
+        let remaining_ttl =
+            |lease: &Lease| if lease.remaining > 0 { lease.remaining } else { lease.ttl };
         self.memory()
             .leases
             .iter()
-            .map(|(id, lease)| ((*id, lease.granted), lease.ttl, left(lease)))
+            .map(|(id, lease)| ((*id, lease.granted), lease.ttl, remaining_ttl(lease)))
             .collect()
     }
 
     /// Whether this member is a learner.
     #[must_use]
     pub fn is_learner(&self) -> bool {
-        self.known.read().is_learner
+        self.metadata.read().is_learner
     }
 
     /// The active alarms, as (alarm type, member ID).
     #[must_use]
     pub fn alarms(&self) -> BTreeSet<(i32, u64)> {
-        self.known.read().alarms.clone()
+        self.metadata.read().alarms.clone()
     }
 
     /// Whether an alarm of a kind is raised.
     #[must_use]
-    pub fn alarmed(&self, kind: pb::AlarmType) -> bool {
-        self.known.read().alarms.iter().any(|(raised, _)| *raised == kind as i32)
+    pub fn has_alarm(&self, kind: pb::AlarmType) -> bool {
+        self.metadata.read().alarms.iter().any(|(raised, _)| *raised == kind as i32)
     }
 
     /// Users, roles and permissions.
     #[must_use]
     pub fn auth(&self) -> Arc<Auth> {
-        self.known.read().auth.clone()
+        self.metadata.read().auth.clone()
     }
 
     /// The issuer and validator of auth tokens.
@@ -412,13 +413,13 @@ impl State {
     /// IDs of permanently removed members.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<u64> {
-        self.known.read().removed.clone()
+        self.metadata.read().removed.clone()
     }
 
     /// Whether a member was permanently removed.
     #[must_use]
     pub fn is_removed(&self, member: u64) -> bool {
-        self.known.read().removed.contains(&member)
+        self.metadata.read().removed.contains(&member)
     }
 
     /// Whether the store was restored from a snapshot and its first revision has not been set yet.
@@ -456,20 +457,20 @@ impl History for State {
         range: &KeyRange,
         from: i64,
         to: i64,
-        follows: bool,
-    ) -> Result<Batch, Lost> {
-        let way = ResumeMode::of(from, follows, || self.compacted())?;
+        is_live: bool,
+    ) -> Result<Batch, WatchError> {
+        let mode = ResumeMode::new(from, is_live, || self.compacted())?;
         let recent = self.recent.read().events(range, from, to);
         if let Some(batch) = recent {
-            return Ok(way.through_memory(batch, || self.compacted()));
+            return Ok(mode.filter_cached(batch, || self.compacted()));
         }
         let database = self.database();
         let range = range.clone();
         let read = crate::blocking::run(move || history::read(&database, &range, from, to)).await;
         // `Err(None)` means that the runtime is shutting down, not that the database failed.
         let read = read.map_err(|_| None).and_then(|read| read.map_err(Some));
-        resume::through_disk(from, read, self.compacted(), |error| {
-            error.map_or(Error::Stopped, |error| self.unreadable(&error))
+        resume::check_disk_read(from, read, self.compacted(), |error| {
+            error.map_or(Error::Stopped, |error| self.report_read_error(&error))
         })
     }
 

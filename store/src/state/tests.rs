@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod applying;
-mod cleaning;
+mod compaction;
 mod watches;
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use prost::Message;
 use wire_pb::proposal::Operation;
 
 use super::apply::Outcome;
-use super::compact::Pace;
+use super::compact::Throttle;
 use super::database::{Database, Size};
 use super::rocks::Budget;
 use super::store::{Identity, State};
@@ -187,7 +187,7 @@ fn expected(model: &mut Model, operation: &Operation) -> Result<String, Error> {
     })
 }
 
-fn shown(outcome: Outcome) -> String {
+fn describe(outcome: Outcome) -> String {
     match outcome {
         Outcome::Put(response) => format!("{response:?}"),
         Outcome::DeleteRange(response) => format!("{response:?}"),
@@ -198,27 +198,27 @@ fn shown(outcome: Outcome) -> String {
 }
 
 /// A temporary directory, on tmpfs if available: these tests do not need a real disk.
-fn folder() -> tempfile::TempDir {
+fn temporary_directory() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
-pub struct Real {
+pub struct TestState {
     pub state: Option<Arc<State>>,
     // Dropped after the state, which still writes when it is closed.
     directory: tempfile::TempDir,
     index: u64,
 }
 
-impl Real {
+impl TestState {
     /// Creates an empty state in a temporary directory.
     pub fn new() -> Self {
-        let mut real = Self { directory: folder(), state: None, index: 0 };
-        real.open();
-        real
+        let mut store = Self { directory: temporary_directory(), state: None, index: 0 };
+        store.open();
+        store
     }
 
     /// Lists the subdirectories of the state's root.
-    pub fn folders(&self) -> Vec<std::path::PathBuf> {
+    pub fn state_directories(&self) -> Vec<std::path::PathBuf> {
         let entries =
             std::fs::read_dir(self.directory.path()).unwrap().map(|entry| entry.unwrap().path());
         entries.filter(|path| path.is_dir()).collect()
@@ -238,7 +238,7 @@ impl Real {
     fn restore(&mut self) {
         let (file, _) = backup::write(self.state.as_ref().unwrap(), &|| true).unwrap();
         self.state = None;
-        self.directory = folder();
+        self.directory = temporary_directory();
         let database =
             Database::open(&self.directory.path().join("state-0"), &Budget::new(4 << 20)).unwrap();
         backup::read(file, &database).unwrap();
@@ -262,38 +262,38 @@ impl Real {
         let log_id = LogId { leader_id: LeaderId { term: 1, node_id: 1 }, index: self.index };
         let entry = Entry { log_id, payload };
         let state = self.state.as_ref().unwrap();
-        let (decided, _) = state.apply(vec![entry]).unwrap();
-        state.announce();
-        decided.into_iter().map(|decided| decided.result.map(shown)).collect()
+        let (results, _) = state.apply(vec![entry]).unwrap();
+        state.notify_subscribers();
+        results.into_iter().map(|results| results.result.map(describe)).collect()
     }
 }
 
 fn same_reads(
-    real: &State,
+    store: &State,
     model: &Model,
     request: &pb::RangeRequest,
 ) -> Result<(), TestCaseError> {
-    let answer = real.range(request).map(|mut response| {
+    let actual = store.range(request).map(|mut response| {
         response.header = None;
         response
     });
-    prop_assert_eq!(&answer, &model.range(request), "{:?}", request);
-    let encoded = real.range_encoded(request, 0).map(|message| {
-        let answer = pb::RangeResponse::decode(message.concat().as_slice()).unwrap();
-        pb::RangeResponse { header: None, ..answer }
+    prop_assert_eq!(&actual, &model.range(request), "{:?}", request);
+    let encoded = store.range_encoded(request, 0).map(|message| {
+        let actual = pb::RangeResponse::decode(message.concat().as_slice()).unwrap();
+        pb::RangeResponse { header: None, ..actual }
     });
-    prop_assert_eq!(&encoded, &answer, "{:?}", request);
+    prop_assert_eq!(&encoded, &actual, "{:?}", request);
     Ok(())
 }
 
-fn same_history(real: &State, model: &Model) -> Result<(), TestCaseError> {
+fn same_history(store: &State, model: &Model) -> Result<(), TestCaseError> {
     let all = KeyRange::new(&Bytes::from_static(b"\0"), &Bytes::from_static(b"\0"));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let from = model.compacted().max(1);
     let to = model.revision();
-    let recent = runtime.block_on(real.events(&all, from, to, false)).unwrap().events;
-    let mut stored = super::history::read(&real.database(), &all, from, to).unwrap().events;
-    let mut wanted = model.events(&all, from, to);
+    let recent = runtime.block_on(store.events(&all, from, to, false)).unwrap().events;
+    let mut stored = super::history::read(&store.database(), &all, from, to).unwrap().events;
+    let mut is_in_range = model.events(&all, from, to);
     // Previous values, including deleted ones, may be missing at the compacted revision itself.
     let strip = |events: &mut Vec<kontiki_proto::mvccpb::Event>| {
         for event in events {
@@ -303,9 +303,9 @@ fn same_history(real: &State, model: &Model) -> Result<(), TestCaseError> {
     let mut recent = recent;
     strip(&mut recent);
     strip(&mut stored);
-    strip(&mut wanted);
-    prop_assert_eq!(&recent, &wanted);
-    prop_assert_eq!(&stored, &wanted);
+    strip(&mut is_in_range);
+    prop_assert_eq!(&recent, &is_in_range);
+    prop_assert_eq!(&stored, &is_in_range);
     Ok(())
 }
 
@@ -319,23 +319,28 @@ proptest! {
     ) {
         let mut model = Model::new();
         let everything = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-        let mut real = Real::new();
+        let mut store = TestState::new();
         for step in &steps {
             match step {
                 Step::Apply(operations) => {
-                    let answers = real.apply(operations);
-                    for (operation, answer) in operations.iter().zip(answers) {
-                        prop_assert_eq!(answer, expected(&mut model, operation), "{:?}", operation);
+                    let answers = store.apply(operations);
+                    for (operation, response) in operations.iter().zip(answers) {
+                        prop_assert_eq!(
+                            response,
+                            expected(&mut model, operation),
+                            "{:?}",
+                            operation,
+                        );
                     }
                 }
-                Step::Clean => real.state.as_ref().unwrap().clean(&Pace::default()),
+                Step::Clean => store.state.as_ref().unwrap().compact_physically(&Throttle::default()),
                 Step::Restart => {
-                    real.state.as_ref().unwrap().flush().unwrap();
-                    real.open();
+                    store.state.as_ref().unwrap().flush().unwrap();
+                    store.open();
                 }
-                Step::Restore => real.restore(),
+                Step::Restore => store.restore(),
             }
-            let state = real.state.as_ref().unwrap();
+            let state = store.state.as_ref().unwrap();
             prop_assert_eq!(state.current_revision(), model.revision());
             prop_assert_eq!(state.compacted(), model.compacted());
             super::fingerprint::tests::verified(state);
@@ -349,8 +354,8 @@ proptest! {
                 same_reads(state, &model, read)?;
             }
         }
-        same_history(real.state.as_ref().unwrap(), &model)?;
-        let database = real.state.as_ref().unwrap().database();
+        same_history(store.state.as_ref().unwrap(), &model)?;
+        let database = store.state.as_ref().unwrap().database();
         let counted = Size { bytes: i64::try_from(database.bytes()).unwrap(), keys: database.keys() };
         prop_assert_eq!(counted, super::view::measure(&database).unwrap());
     }

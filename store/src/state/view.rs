@@ -13,6 +13,12 @@ use super::database::{Database, KEYS, Size, StateError};
 use super::keys::{self, Version};
 use crate::mvcc::range::{KeyRange, RangeEnd};
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    LatestReader as Newest, ScanOptions as Wanted, ScanResult as Found, to_key_value as owned,
+};
+
 /// Versions that are not yet in the database, oldest first.
 pub type Overlay = BTreeMap<Bytes, Vec<Pending>>;
 
@@ -27,7 +33,7 @@ pub struct Pending {
 
 /// Parameters of a range scan.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct ScanOptions {
     /// The revision to read at.
     pub revision: i64,
     /// Maximum number of keys to return; the remaining keys are only counted.
@@ -38,25 +44,26 @@ pub struct Wanted {
 
 /// The result of a range scan.
 #[derive(Debug, Default)]
-pub struct Found {
+pub struct ScanResult {
     /// The returned keys, in key order.
     pub kvs: Vec<KeyValue>,
     /// Number of keys in the range, including those beyond the limit.
     pub count: usize,
 }
 
-impl Found {
+impl ScanResult {
     /// Builds the result of a single-key lookup.
     #[must_use]
-    pub fn of_one(found: Option<KeyValue>, limit: Option<usize>) -> Self {
+    pub fn from_lookup(found: Option<KeyValue>, limit: Option<usize>) -> Self {
         let count = usize::from(found.is_some());
         Self { kvs: found.into_iter().take(limit.unwrap_or(usize::MAX)).collect(), count }
     }
 }
 
-/// Minimum and maximum size of a shared allocation. Keeping one copy alive pins the whole
-/// allocation.
-const COPIES_BYTES: (usize, usize) = (512, 32 * 1024);
+/// Minimum size of a shared allocation.
+const ARENA_BYTES_MIN: usize = 512;
+/// Maximum size of a shared allocation. Keeping one copy alive pins the whole allocation.
+const ARENA_BYTES_MAX: usize = 32 * 1024;
 /// Number of older versions to step over before a seek is cheaper.
 const STEPS_BEFORE_SEEK: usize = 8;
 
@@ -69,21 +76,21 @@ pub fn latest(
 ) -> Result<Option<KeyValue>, StateError> {
     match pending(overlay, key, revision) {
         Some(found) => Ok(found),
-        None => Newest::new(database).find(key, revision, |found| owned(key, &found)),
+        None => LatestReader::new(database).find(key, revision, |found| to_key_value(key, &found)),
     }
 }
 
 /// Returns a key's newest pending version at `revision`; `Some(None)` is a tombstone.
 #[must_use]
 pub fn pending(overlay: &Overlay, key: &Bytes, revision: i64) -> Option<Option<KeyValue>> {
-    let kv = at(overlay.get(key)?, revision)?;
+    let kv = version_at(overlay.get(key)?, revision)?;
     Some((kv.version > 0).then(|| kv.clone()))
 }
 
 /// A copy of a version of a key.
 #[must_use]
-pub fn owned(key: &Bytes, found: &Version<'_>) -> KeyValue {
-    let Version { create_revision, mod_revision, version, value, lease, .. } = *found;
+pub fn to_key_value(key: &Bytes, stored: &Version<'_>) -> KeyValue {
+    let Version { create_revision, mod_revision, version, value, lease, .. } = *stored;
     KeyValue {
         key: key.clone(),
         create_revision,
@@ -96,17 +103,17 @@ pub fn owned(key: &Bytes, found: &Version<'_>) -> KeyValue {
 
 /// Looks up the newest versions of keys with one reused iterator, to amortize its setup cost. It
 /// sees the database as of the first lookup.
-pub struct Newest<'a> {
+pub struct LatestReader<'a> {
     database: &'a Database,
     /// An iterator restricted to the memtables and the block cache.
-    near: Option<DBRawIteratorWithThreadMode<'a, DBWithThreadMode<MultiThreaded>>>,
+    cached_iterator: Option<DBRawIteratorWithThreadMode<'a, DBWithThreadMode<MultiThreaded>>>,
 }
 
-impl<'a> Newest<'a> {
+impl<'a> LatestReader<'a> {
     /// Creates a reader. Its iterator is opened on the first lookup.
     #[must_use]
     pub fn new(database: &'a Database) -> Self {
-        Self { database, near: None }
+        Self { database, cached_iterator: None }
     }
 
     /// Finds the newest version of a key at a revision. Cached data is read inline; a disk read
@@ -117,15 +124,16 @@ impl<'a> Newest<'a> {
         revision: i64,
         mut read: impl FnMut(Version<'_>) -> T,
     ) -> Result<Option<T>, StateError> {
-        let near = match self.near.take() {
-            Some(near) => near,
-            None => versions_of_one(self.database, ReadTier::BlockCache)?,
+        let cached_iterator = match self.cached_iterator.take() {
+            Some(cached_iterator) => cached_iterator,
+            None => prefix_iterator(self.database, ReadTier::BlockCache)?,
         };
-        match newest_within(self.near.insert(near), key, revision, &mut read) {
+        match newest_within(self.cached_iterator.insert(cached_iterator), key, revision, &mut read)
+        {
             Err(StateError::Rocks(error)) if error.kind() == ErrorKind::Incomplete => {
-                crate::blocking::here(|| {
+                crate::blocking::run_in_place(|| {
                     newest_within(
-                        &mut versions_of_one(self.database, ReadTier::All)?,
+                        &mut prefix_iterator(self.database, ReadTier::All)?,
                         key,
                         revision,
                         &mut read,
@@ -138,7 +146,7 @@ impl<'a> Newest<'a> {
 }
 
 /// Creates a prefix iterator that only yields versions of the key that it seeks to.
-fn versions_of_one(
+fn prefix_iterator(
     database: &Database,
     tier: ReadTier,
 ) -> Result<DBRawIteratorWithThreadMode<'_, DBWithThreadMode<MultiThreaded>>, StateError> {
@@ -160,11 +168,14 @@ fn newest_within<T>(
         iterator.status()?;
         return Ok(None);
     };
-    if keys::is_removal(record) || keys::of_version(stored) != keys::of_version(&start) {
+    if keys::is_tombstone(record) || keys::key_prefix(stored) != keys::key_prefix(&start) {
         return Ok(None);
     }
-    let (_, found) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
-    Version::of(key, found, record).map(read).map(Some).ok_or(StateError::Damaged("version"))
+    let (_, mod_revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
+    Version::decode(key, mod_revision, record)
+        .map(read)
+        .map(Some)
+        .ok_or(StateError::Damaged("version"))
 }
 
 /// Returns the live keys of a range, including pending writes.
@@ -172,37 +183,38 @@ pub fn scan(
     database: &Database,
     overlay: &Overlay,
     range: &KeyRange,
-    wanted: Wanted,
-) -> Result<Found, StateError> {
+    options: ScanOptions,
+) -> Result<ScanResult, StateError> {
     if range.end == RangeEnd::Single {
-        return Ok(Found::of_one(
-            latest(database, overlay, &range.start, wanted.revision)?,
-            wanted.limit,
+        return Ok(ScanResult::from_lookup(
+            latest(database, overlay, &range.start, options.revision)?,
+            options.limit,
         ));
     }
-    let pending: Vec<_> = pending_within(overlay, range, wanted.revision).collect();
+    let pending: Vec<_> = pending_within(overlay, range, options.revision).collect();
     if pending.is_empty() {
-        return stored(database, range, wanted);
+        return scan_stored(database, range, options);
     }
     // Read extra keys, because each pending write may delete a key within the limit.
-    let limit = wanted.limit.map(|limit| limit.saturating_add(pending.len()));
-    let Found { kvs, mut count } = stored(database, range, Wanted { limit, ..wanted })?;
+    let limit = options.limit.map(|limit| limit.saturating_add(pending.len()));
+    let ScanResult { kvs, mut count } =
+        scan_stored(database, range, ScanOptions { limit, ..options })?;
     let read_to = kvs.last().filter(|_| kvs.len() < count).map(|last| last.key.clone());
     let mut merged: BTreeMap<Bytes, KeyValue> =
         kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-    let mut newest = Newest::new(database);
+    let mut newest = LatestReader::new(database);
     for kv in pending {
         let is_unread = read_to.as_ref().is_some_and(|last| *last < kv.key);
         let is_stored = if is_unread {
-            newest.find(&kv.key, wanted.revision, |_| ())?.is_some()
+            newest.find(&kv.key, options.revision, |_| ())?.is_some()
         } else {
             merged.remove(&kv.key).is_some()
         };
         count = count + usize::from(kv.version > 0) - usize::from(is_stored);
         merged.extend((kv.version > 0).then(|| (kv.key.clone(), kv.clone())));
     }
-    let kvs = merged.into_values().take(wanted.limit.unwrap_or(usize::MAX)).collect();
-    Ok(Found { kvs, count })
+    let kvs = merged.into_values().take(options.limit.unwrap_or(usize::MAX)).collect();
+    Ok(ScanResult { kvs, count })
 }
 
 /// Returns the newest pending version at `revision` of each key in the range, including tombstones.
@@ -213,10 +225,10 @@ pub(super) fn pending_within<'a>(
 ) -> impl Iterator<Item = &'a KeyValue> {
     let within =
         overlay.range::<Bytes, _>(&range.start..).take_while(|(key, _)| !range.is_before(key));
-    within.filter_map(move |(_, versions)| at(versions, revision))
+    within.filter_map(move |(_, versions)| version_at(versions, revision))
 }
 
-fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
+fn version_at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
     versions.iter().rev().map(|pending| &pending.kv).find(|kv| kv.mod_revision <= revision)
 }
 
@@ -224,149 +236,156 @@ fn at(versions: &[Pending], revision: i64) -> Option<&KeyValue> {
 /// than reading them.
 #[derive(Default)]
 pub(super) struct CopyArena {
-    room: BytesMut,
+    buffer: BytesMut,
     /// Size of the last allocation. Sizes double, so that a small range allocates little.
     allocated: usize,
 }
 
 impl CopyArena {
-    pub(super) fn of(&mut self, bytes: &[u8]) -> Bytes {
-        if self.room.capacity() < bytes.len() {
-            self.allocated = (self.allocated * 2).clamp(COPIES_BYTES.0, COPIES_BYTES.1);
-            self.room = BytesMut::with_capacity(bytes.len().max(self.allocated));
+    pub(super) fn copy(&mut self, bytes: &[u8]) -> Bytes {
+        if self.buffer.capacity() < bytes.len() {
+            self.allocated = (self.allocated * 2).clamp(ARENA_BYTES_MIN, ARENA_BYTES_MAX);
+            self.buffer = BytesMut::with_capacity(bytes.len().max(self.allocated));
         }
-        self.room.extend_from_slice(bytes);
-        self.room.split().freeze()
+        self.buffer.extend_from_slice(bytes);
+        self.buffer.split().freeze()
     }
 }
 
-/// Calls `call` for the first `limit` stored keys of a range, which may be a single key. Returns
-/// the total number of keys in the range.
+/// Calls `callback` for the first `limit` stored keys of a range, which may be a single key.
+/// Returns the total number of keys in the range.
 pub fn visit(
     database: &Database,
     range: &KeyRange,
     revision: i64,
     limit: usize,
-    mut call: impl FnMut(&Version<'_>),
+    mut callback: impl FnMut(&Version<'_>),
 ) -> Result<usize, StateError> {
     if range.end == RangeEnd::Single {
-        let found = Newest::new(database)
-            .find(&range.start, revision, |found| (limit > 0).then(|| call(&found)))?;
+        let found = LatestReader::new(database)
+            .find(&range.start, revision, |found| (limit > 0).then(|| callback(&found)))?;
         return Ok(usize::from(found.is_some()));
     }
-    page(database, range, revision, limit, |key, revision, record| {
-        call(
-            &Version::of(&keys::unescaped(key), revision, record)
+    scan_page(database, range, revision, limit, |key, revision, record| {
+        callback(
+            &Version::decode(&keys::unescaped(key), revision, record)
                 .ok_or(StateError::Damaged("version"))?,
         );
         Ok(())
     })
 }
 
-fn stored(database: &Database, range: &KeyRange, wanted: Wanted) -> Result<Found, StateError> {
+fn scan_stored(
+    database: &Database,
+    range: &KeyRange,
+    options: ScanOptions,
+) -> Result<ScanResult, StateError> {
     let mut kvs = Vec::new();
     let mut copies = CopyArena::default();
-    let count = page(
+    let count = scan_page(
         database,
         range,
-        wanted.revision,
-        wanted.limit.unwrap_or(usize::MAX),
+        options.revision,
+        options.limit.unwrap_or(usize::MAX),
         |key, revision, record| {
-            let key = copies.of(&keys::unescaped(key));
+            let key = copies.copy(&keys::unescaped(key));
             let kv = keys::key_value(key, revision, record, |value| {
-                if wanted.values { copies.of(value) } else { Bytes::new() }
+                if options.values { copies.copy(value) } else { Bytes::new() }
             });
             kvs.push(kv.ok_or(StateError::Damaged("version"))?);
             Ok(())
         },
     )?;
-    Ok(Found { kvs, count })
+    Ok(ScanResult { kvs, count })
 }
 
-/// Like [`each`], but returns the total count, including keys beyond the limit.
-fn page(
+/// Like [`for_each_record`], but returns the total count, including keys beyond the limit.
+fn scan_page(
     database: &Database,
     range: &KeyRange,
-    at: i64,
+    read_revision: i64,
     limit: usize,
-    call: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
+    callback: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
 ) -> Result<usize, StateError> {
-    match each(database, range, at, limit, call)? {
-        Walked::All(count) => Ok(count),
-        Walked::Before(start) => {
-            Ok(limit + counting::count(database, &KeyRange { start, end: range.end.clone() }, at)?)
-        }
+    match for_each_record(database, range, read_revision, limit, callback)? {
+        ScanEnd::All(count) => Ok(count),
+        ScanEnd::Before(start) => Ok(limit
+            + counting::count(
+                database,
+                &KeyRange { start, end: range.end.clone() },
+                read_revision,
+            )?),
     }
 }
 
-/// Where [`each`] stopped.
-pub(super) enum Walked {
+/// Where [`for_each_record`] stopped.
+pub(super) enum ScanEnd {
     /// At the end of the range, after this many keys.
     All(usize),
     /// At the limit; holds the next key.
     Before(Bytes),
 }
 
-/// Calls `call` with the escaped key, revision and record of up to `limit` keys of a range that are
-/// live at revision `at`.
-pub(super) fn each(
+/// Calls `callback` with the escaped key, revision and record of up to `limit` keys of a range that
+/// are live at `read_revision`.
+pub(super) fn for_each_record(
     database: &Database,
     range: &KeyRange,
-    at: i64,
+    read_revision: i64,
     limit: usize,
-    mut call: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
-) -> Result<Walked, StateError> {
+    mut callback: impl FnMut(&[u8], i64, &[u8]) -> Result<(), StateError>,
+) -> Result<ScanEnd, StateError> {
     let mut options = ReadOptions::default();
     // Prefix Bloom filters only apply to single-key lookups.
     options.set_total_order_seek(true);
     if let RangeEnd::Before(end) = &range.end {
         if end <= &range.start {
-            return Ok(Walked::All(0));
+            return Ok(ScanEnd::All(0));
         }
-        options.set_iterate_upper_bound(keys::escaped_open(end));
+        options.set_iterate_upper_bound(keys::escaped_unterminated(end));
     }
     let mut iterator = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
-    iterator.seek(keys::escaped_open(&range.start));
+    iterator.seek(keys::escaped_unterminated(&range.start));
     // The last key resolved. Its remaining versions are older and are skipped; `steps` counts them.
-    let mut decided: Vec<u8> = Vec::new();
+    let mut last_key: Vec<u8> = Vec::new();
     let mut steps = 0;
     let mut count = 0;
     while let Some((stored, record)) = iterator.item() {
         let (key, revision) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
-        if key == decided.as_slice() {
+        if key == last_key.as_slice() {
             steps += 1;
             if steps < STEPS_BEFORE_SEEK {
                 iterator.next();
             } else {
-                let mut behind = decided.clone();
-                behind.extend_from_slice(&[0xff; 9]);
-                iterator.seek(behind);
+                let mut past_key = last_key.clone();
+                past_key.extend_from_slice(&[0xff; 9]);
+                iterator.seek(past_key);
             }
             continue;
         }
-        if revision > at {
+        if revision > read_revision {
             let mut older = key.to_vec();
-            older.extend_from_slice(&(!at.cast_unsigned()).to_be_bytes());
+            older.extend_from_slice(&(!read_revision.cast_unsigned()).to_be_bytes());
             iterator.seek(older);
             continue;
         }
-        decided.clear();
-        decided.extend_from_slice(key);
+        last_key.clear();
+        last_key.extend_from_slice(key);
         steps = 0;
-        if !keys::is_removal(record) {
+        if !keys::is_tombstone(record) {
             if count == limit {
-                return Ok(Walked::Before(Bytes::copy_from_slice(&keys::unescaped(key))));
+                return Ok(ScanEnd::Before(Bytes::copy_from_slice(&keys::unescaped(key))));
             }
             count += 1;
-            call(key, revision, record)?;
+            callback(key, revision, record)?;
         }
         iterator.next();
     }
     iterator.status()?;
-    Ok(Walked::All(count))
+    Ok(ScanEnd::All(count))
 }
 
-fn everything() -> KeyRange {
+fn full_range() -> KeyRange {
     KeyRange { start: Bytes::from_static(b"\0"), end: RangeEnd::Unbounded }
 }
 
@@ -380,12 +399,12 @@ pub fn measure(database: &Database) -> Result<Size, StateError> {
     let mut last = Vec::new();
     while let Some((stored, record)) = versions.item() {
         let (key, _) = keys::split(stored).ok_or(StateError::Damaged("key"))?;
-        size.bytes += keys::weight(&keys::unescaped(key), record);
+        size.bytes += keys::stored_bytes(&keys::unescaped(key), record);
         // The newest version of a key comes first.
         if key != last.as_slice() {
             last.clear();
             last.extend_from_slice(key);
-            size.keys += i64::from(!keys::is_removal(record));
+            size.keys += i64::from(!keys::is_tombstone(record));
         }
         versions.next();
     }
@@ -396,9 +415,9 @@ pub fn measure(database: &Database) -> Result<Size, StateError> {
 /// CRC32 of all live keys and values at a revision.
 pub fn digest(database: &Database, revision: i64) -> Result<u32, StateError> {
     let mut hasher = crc32fast::Hasher::new();
-    each(database, &everything(), revision, usize::MAX, |key, found, record| {
+    for_each_record(database, &full_range(), revision, usize::MAX, |key, mod_revision, record| {
         let key = Bytes::copy_from_slice(&keys::unescaped(key));
-        let kv = keys::key_value(key, found, record, Bytes::copy_from_slice)
+        let kv = keys::key_value(key, mod_revision, record, Bytes::copy_from_slice)
             .ok_or(StateError::Damaged("version"))?;
         hasher.update(&prost::Message::encode_to_vec(&kv));
         Ok(())

@@ -241,7 +241,7 @@ pub(crate) fn accept_reloading(
                     if callers.are_members {
                         crate::socket::enable_keepalive(&stream);
                     }
-                    let remote = stream.peer_addr().ok().map(crate::socket::caller);
+                    let remote = stream.peer_addr().ok().map(crate::socket::canonical_address);
                     let address =
                         remote.filter(|_| callers.from_their_address).map(|remote| remote.ip());
                     let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();

@@ -24,10 +24,14 @@ use kontiki_proto::mvccpb::Event;
 use tokio::sync::{mpsc, watch};
 
 use self::parking::{Parked, Parking};
-pub use self::position::{Position, watched};
+pub use self::position::{Position, watched_range};
 use crate::error::Error;
 use crate::limits::WATCH_QUEUE_MAX;
 use crate::mvcc::range::KeyRange;
+
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{WatchError as Lost, cancel_response as end, watched_range as watched};
 
 /// The events of a contiguous range of revisions.
 #[derive(Debug, Default)]
@@ -40,7 +44,7 @@ pub struct Batch {
 
 /// The reason that a watch cannot continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Lost {
+pub enum WatchError {
     /// The watch needs history before this compacted revision.
     Compacted(i64),
     /// The history exists but cannot be read.
@@ -53,15 +57,15 @@ pub trait History: Send + Sync + 'static {
     /// Subscribes to the latest readable revision; changes wake the watches.
     fn revision(&self) -> watch::Receiver<i64>;
     /// Returns the events of `range` from revision `from` up to at most `to`, covering one or more
-    /// whole revisions. If `follows` is set, the watch is live and also gets compacted events that
+    /// whole revisions. If `is_live` is set, the watch is live and also gets compacted events that
     /// are still in memory.
     async fn events(
         &self,
         range: &KeyRange,
         from: i64,
         to: i64,
-        follows: bool,
-    ) -> Result<Batch, Lost>;
+        is_live: bool,
+    ) -> Result<Batch, WatchError>;
     /// The registry of parked watches. Without one, every watch wakes on every revision.
     fn parking(&self) -> Option<Arc<Parking>> {
         None
@@ -89,10 +93,10 @@ pub fn start(mut watch: Watch) -> mpsc::Receiver<WatchResponse> {
             if !ready {
                 return;
             }
-            let Ok(room) = sender.reserve().await else { return };
+            let Ok(permit) = sender.reserve().await else { return };
             let Some(response) = watch.read().await else { continue };
             let ended = response.canceled;
-            room.send(response);
+            permit.send(response);
             if ended {
                 return;
             }
@@ -114,25 +118,34 @@ impl Position {
         watch: T,
     ) -> Result<(), T> {
         parked.park(id, self.range.clone(), watch, |range, last| {
-            self.follows() && history.is_unchanged(range, self.next - 1, last)
+            self.is_live() && history.is_unchanged(range, self.next - 1, last)
         })
     }
 
     /// Reads the next batch, up to revision `current`, and returns the matching events.
-    pub async fn read(&mut self, history: &dyn History, current: i64) -> Result<Vec<Event>, Lost> {
-        let batch = history.events(&self.range, self.next, current, self.follows()).await?;
+    pub async fn read(
+        &mut self,
+        history: &dyn History,
+        current: i64,
+    ) -> Result<Vec<Event>, WatchError> {
+        let batch = history.events(&self.range, self.next, current, self.is_live()).await?;
         Ok(self.advance(batch, current))
     }
 }
 
 /// Builds the final response of a watch that cannot continue.
 #[must_use]
-pub fn end(history: &dyn History, watch_id: i64, lost: Lost, current: i64) -> WatchResponse {
-    let (compact_revision, cancel_reason) = match lost {
+pub fn cancel_response(
+    history: &dyn History,
+    watch_id: i64,
+    reason: WatchError,
+    current: i64,
+) -> WatchResponse {
+    let (compact_revision, cancel_reason) = match reason {
         // Clients detect compaction by the revision alone, and some treat a cancel reason as a
         // different error.
-        Lost::Compacted(revision) => (revision, String::new()),
-        Lost::Unreadable(error) => (0, error.to_string()),
+        WatchError::Compacted(revision) => (revision, String::new()),
+        WatchError::Unreadable(error) => (0, error.to_string()),
     };
     WatchResponse {
         header: Some(history.header(current)),
@@ -174,7 +187,7 @@ impl Watch {
                 || self.position.park(self.history.as_ref(), parked, self.watch_id, ()).is_ok())
         {
             while parked.count() > 0 {
-                parked.stirred().await;
+                parked.wait_for_wakeup().await;
                 parked
                     .take_woken()
                     .into_iter()
@@ -190,7 +203,14 @@ impl Watch {
         let current = *self.revision.borrow_and_update();
         let events = match self.position.read(self.history.as_ref(), current).await {
             Ok(events) => events,
-            Err(lost) => return Some(end(self.history.as_ref(), self.watch_id, lost, current)),
+            Err(reason) => {
+                return Some(cancel_response(
+                    self.history.as_ref(),
+                    self.watch_id,
+                    reason,
+                    current,
+                ));
+            }
         };
         if events.is_empty() && !self.progress_notify {
             return None;

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::ranges::{Place, Ranges};
+use super::ranges::{RangeHandle, Ranges};
 use crate::mvcc::range::KeyRange;
 
 /// The parked watches of a member.
@@ -47,7 +47,7 @@ impl Inner {
 
     /// Advances to `revision`. If that skips unrecorded revisions, wakes all watches, since any key
     /// may have changed.
-    fn pass_to(&mut self, revision: i64) {
+    fn advance_to(&mut self, revision: i64) {
         if revision != self.revision {
             let all = self.watches.take_all();
             self.wake(all, self.revision + 1);
@@ -65,7 +65,7 @@ impl Parking {
 
     /// Records the keys changed by each revision and advances to `last`. Must be called before
     /// `last` becomes readable.
-    pub fn tell<'a>(
+    pub fn record_changes<'a>(
         &self,
         changes: impl IntoIterator<Item = (i64, impl IntoIterator<Item = &'a Bytes>)>,
         last: i64,
@@ -75,26 +75,26 @@ impl Parking {
             if inner.watches.is_empty() {
                 break;
             }
-            inner.pass_to(revision - 1);
+            inner.advance_to(revision - 1);
             for key in keys {
-                let wanting = inner.watches.take_containing(key);
-                inner.wake(wanting, revision);
+                let matching = inner.watches.take_containing(key);
+                inner.wake(matching, revision);
             }
             inner.revision = revision;
         }
-        inner.pass_to(last);
+        inner.advance_to(last);
     }
 
     /// Advances to `revision` after the state was replaced, waking all watches to read the skipped
     /// history.
     pub fn skip_to(&self, revision: i64) {
-        self.0.lock().pass_to(revision);
+        self.0.lock().advance_to(revision);
     }
 
     /// Notifies the streams whose watches were woken.
-    pub fn announce(&self) {
-        let unaware = std::mem::take(&mut self.0.lock().unnotified);
-        unaware.iter().for_each(|woken| woken.notify.notify_one());
+    pub fn notify_woken(&self) {
+        let unnotified = std::mem::take(&mut self.0.lock().unnotified);
+        unnotified.iter().for_each(|woken| woken.notify.notify_one());
     }
 }
 
@@ -102,7 +102,7 @@ impl Parking {
 pub struct Parked<T> {
     parking: Arc<Parking>,
     woken: Arc<Woken>,
-    watches: BTreeMap<i64, (Place, T)>,
+    watches: BTreeMap<i64, (RangeHandle, T)>,
 }
 
 impl<T> Parked<T> {
@@ -112,7 +112,7 @@ impl<T> Parked<T> {
         Self { parking, woken: Arc::default(), watches: BTreeMap::new() }
     }
 
-    /// Parks a watch if `has_heard_all` confirms that it has no unread events up to the given
+    /// Parks a watch if `is_caught_up` confirms that it has no unread events up to the given
     /// revision.
     ///
     /// # Errors
@@ -122,29 +122,29 @@ impl<T> Parked<T> {
         id: i64,
         range: KeyRange,
         watch: T,
-        has_heard_all: impl FnOnce(&KeyRange, i64) -> bool,
+        is_caught_up: impl FnOnce(&KeyRange, i64) -> bool,
     ) -> Result<(), T> {
         let mut inner = self.parking.0.lock();
-        if !has_heard_all(&range, inner.revision) {
+        if !is_caught_up(&range, inner.revision) {
             return Err(watch);
         }
-        let place = inner.watches.insert(range, (Arc::clone(&self.woken), id));
+        let handle = inner.watches.insert(range, (Arc::clone(&self.woken), id));
         drop(inner);
-        self.watches.insert(id, (place, watch));
+        self.watches.insert(id, (handle, watch));
         Ok(())
     }
 
     /// Removes a watch and any pending wakeup for it.
     pub fn remove(&mut self, id: i64) -> Option<T> {
-        let (place, watch) = self.watches.remove(&id)?;
-        self.parking.0.lock().watches.remove(&place);
+        let (handle, watch) = self.watches.remove(&id)?;
+        self.parking.0.lock().watches.remove(&handle);
         // The ID may be reused by another watch.
         self.woken.watches.lock().retain(|(woken, _)| *woken != id);
         Some(watch)
     }
 
     /// Waits until a watch is woken. May return spuriously.
-    pub async fn stirred(&self) {
+    pub async fn wait_for_wakeup(&self) {
         self.woken.notify.notified().await;
     }
 
@@ -180,7 +180,7 @@ impl<T> Parked<T> {
 impl<T> Drop for Parked<T> {
     fn drop(&mut self) {
         let mut inner = self.parking.0.lock();
-        self.watches.values().for_each(|(place, _)| inner.watches.remove(place));
+        self.watches.values().for_each(|(handle, _)| inner.watches.remove(handle));
     }
 }
 
@@ -201,10 +201,10 @@ mod tests {
         parked
     }
 
-    fn tell(parking: &Parking, changes: &[(i64, &'static str)], last: i64) {
+    fn record(parking: &Parking, changes: &[(i64, &'static str)], last: i64) {
         let changes: Vec<_> =
             changes.iter().map(|(revision, key)| (*revision, [Bytes::from(*key)])).collect();
-        parking.tell(changes.iter().map(|(revision, keys)| (*revision, keys)), last);
+        parking.record_changes(changes.iter().map(|(revision, keys)| (*revision, keys)), last);
     }
 
     #[test]
@@ -212,13 +212,16 @@ mod tests {
         let parking = Arc::new(Parking::new(1));
         let mut one = stream(&parking, &["a", "b"]);
         let mut other = stream(&parking, &["c"]);
-        tell(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
+        record(&parking, &[(2, "x"), (3, "b"), (4, "b")], 4);
         assert!(
-            one.stirred().now_or_never().is_none(),
+            one.wait_for_wakeup().now_or_never().is_none(),
             "streams are not notified before announce()"
         );
-        parking.announce();
-        assert!(one.stirred().now_or_never().is_some() && other.stirred().now_or_never().is_none());
+        parking.notify_woken();
+        assert!(
+            one.wait_for_wakeup().now_or_never().is_some()
+                && other.wait_for_wakeup().now_or_never().is_none()
+        );
         assert_eq!(
             (one.take_woken(), one.count(), other.take_woken()),
             (vec![(1, "b", 3)], 1, vec![])
@@ -227,17 +230,17 @@ mod tests {
 
     #[test]
     fn skipped_revisions_wake_all_watches() {
-        let ways: [fn(&Parking); 3] = [
+        let cases: [fn(&Parking); 3] = [
             |parking| parking.skip_to(9),
-            |parking| tell(parking, &[(9, "x")], 9),
-            |parking| tell(parking, &[], 9),
+            |parking| record(parking, &[(9, "x")], 9),
+            |parking| record(parking, &[], 9),
         ];
-        for skip in ways {
+        for skip in cases {
             let parking = Arc::new(Parking::new(1));
             // The revision must also advance while no watch is parked.
-            tell(&parking, &[(2, "x")], 2);
+            record(&parking, &[(2, "x")], 2);
             let mut parked = stream(&parking, &["a"]);
-            tell(&parking, &[(3, "x")], 3);
+            record(&parking, &[(3, "x")], 3);
             skip(&parking);
             assert_eq!(parked.take_woken(), [(0, "a", 4)]);
             let range = KeyRange::new(&Bytes::from("a"), &Bytes::new());
@@ -249,7 +252,7 @@ mod tests {
     fn removed_watches_and_dropped_streams_are_unregistered() {
         let parking = Arc::new(Parking::new(1));
         let mut parked = stream(&parking, &["a", "b", "c"]);
-        tell(&parking, &[(2, "a")], 2);
+        record(&parking, &[(2, "a")], 2);
         assert_eq!((parked.remove(0), parked.remove(1)), (Some("a"), Some("b")));
         parked.park(0, KeyRange::new(&Bytes::from("z"), &Bytes::new()), "z", |_, _| true).unwrap();
         assert_eq!(parked.take_woken(), []);

@@ -16,13 +16,13 @@ use crate::mvcc::range::KeyRange;
 /// Returns a watch's key and range end. Unlike in other requests, an empty key means the smallest
 /// key.
 #[must_use]
-pub fn watched(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
+pub fn watched_range(request: &WatchCreateRequest) -> (bytes::Bytes, bytes::Bytes) {
     let first = bytes::Bytes::from_static(b"\0");
     (if request.key.is_empty() { first } else { request.key.clone() }, request.range_end.clone())
 }
 
-fn is_left_out(event: &Event) -> bool {
-    fault::makes(InjectedBug::SkippedEvent)
+fn is_skipped_by_injected_bug(event: &Event) -> bool {
+    fault::is_injected(InjectedBug::SkippedEvent)
         && event.kv.as_ref().is_some_and(|kv| kv.mod_revision % 7 == 0)
 }
 
@@ -37,7 +37,7 @@ pub struct Position {
     /// The first revision that the watch has not read.
     pub next: i64,
     /// Whether the watch is live: it has caught up once, or started at a future revision.
-    follows: bool,
+    is_live: bool,
 }
 
 impl Position {
@@ -45,20 +45,20 @@ impl Position {
     #[must_use]
     pub fn new(request: &WatchCreateRequest, current: i64) -> Self {
         let next = if request.start_revision > 0 { request.start_revision } else { current + 1 };
-        let (key, range_end) = watched(request);
+        let (key, range_end) = watched_range(request);
         Self {
             range: KeyRange::new(&key, &range_end),
             filters: request.filters.clone(),
             prev_kv: request.prev_kv,
             next,
-            follows: next > current,
+            is_live: next > current,
         }
     }
 
     /// Whether the watch is live, i.e. has caught up at least once.
     #[must_use]
-    pub fn follows(&self) -> bool {
-        self.follows
+    pub fn is_live(&self) -> bool {
+        self.is_live
     }
 
     /// Whether the next revision to read is later than the store revision `current`.
@@ -70,20 +70,20 @@ impl Position {
     /// Skips ahead to the revision that woke the watch. Earlier revisions have no events for the
     /// watch.
     pub fn wake_at(&mut self, revision: i64) {
-        self.next = self
-            .next
-            .max(revision + i64::from(fault::makes(InjectedBug::LateWaking) && revision % 7 == 0));
+        self.next = self.next.max(
+            revision + i64::from(fault::is_injected(InjectedBug::LateWaking) && revision % 7 == 0),
+        );
     }
 
     /// Advances past a batch read at store revision `current`, and returns the events that pass the
     /// watch's filters.
     pub fn advance(&mut self, mut batch: Batch, current: i64) -> Vec<Event> {
-        batch.events.retain(|event| !is_left_out(event));
-        if fault::makes(InjectedBug::RepeatedEvent) && batch.next % 7 == 0 {
+        batch.events.retain(|event| !is_skipped_by_injected_bug(event));
+        if fault::is_injected(InjectedBug::RepeatedEvent) && batch.next % 7 == 0 {
             batch.events.extend(batch.events.last().cloned());
         }
         self.next = batch.next;
-        self.follows |= batch.next > current;
+        self.is_live |= batch.next > current;
         let filtered = |event: &Event| {
             let kind = if event.r#type == EventType::Put as i32 {
                 FilterType::Noput

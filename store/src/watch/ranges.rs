@@ -1,8 +1,8 @@
 //! A map from key ranges to values that finds all ranges containing a given key. No I/O.
 //!
-//! A range is indexed by its stem, the common prefix of all of its keys. Nearly every watch is on a
-//! single key or a prefix, in which case the stem is that key or prefix. A lookup visits only the
-//! stems that are prefixes of the key, so it examines few ranges that do not match.
+//! A range is indexed by the common prefix of all of its keys. Nearly every watch is on a single
+//! key or a prefix, which is then its own common prefix. A lookup visits only the prefixes of the
+//! key, so it examines few ranges that do not match.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,49 +12,49 @@ use bytes::Bytes;
 use crate::mvcc::range::{KeyRange, RangeEnd};
 
 /// Handle for removing an inserted range.
-pub struct Place {
-    stem: Bytes,
-    number: u64,
+pub struct RangeHandle {
+    prefix: Bytes,
+    id: u64,
 }
 
-/// Key ranges and their values, indexed by stem.
+/// Key ranges and their values, indexed by common prefix.
 pub struct Ranges<T> {
-    by_stem: BTreeMap<Bytes, BTreeMap<u64, (KeyRange, T)>>,
-    count: u64,
+    by_prefix: BTreeMap<Bytes, BTreeMap<u64, (KeyRange, T)>>,
+    last_id: u64,
 }
 
 impl<T> Default for Ranges<T> {
     fn default() -> Self {
-        Self { by_stem: BTreeMap::new(), count: 0 }
+        Self { by_prefix: BTreeMap::new(), last_id: 0 }
     }
 }
 
 impl<T> Ranges<T> {
     /// Whether the map has no ranges.
     pub fn is_empty(&self) -> bool {
-        self.by_stem.is_empty()
+        self.by_prefix.is_empty()
     }
 
     /// Inserts a range and returns its handle. Duplicates are allowed.
-    pub fn insert(&mut self, range: KeyRange, value: T) -> Place {
-        self.count += 1;
-        let place = Place { stem: stem(&range), number: self.count };
-        self.by_stem.entry(place.stem.clone()).or_default().insert(place.number, (range, value));
-        place
+    pub fn insert(&mut self, range: KeyRange, value: T) -> RangeHandle {
+        self.last_id += 1;
+        let handle = RangeHandle { prefix: common_prefix(&range), id: self.last_id };
+        self.by_prefix.entry(handle.prefix.clone()).or_default().insert(handle.id, (range, value));
+        handle
     }
 
     /// Removes a range, if it is still present.
-    pub fn remove(&mut self, place: &Place) {
-        let Some(ranges) = self.by_stem.get_mut(&place.stem) else { return };
-        ranges.remove(&place.number);
+    pub fn remove(&mut self, handle: &RangeHandle) {
+        let Some(ranges) = self.by_prefix.get_mut(&handle.prefix) else { return };
+        ranges.remove(&handle.id);
         if ranges.is_empty() {
-            self.by_stem.remove(&place.stem);
+            self.by_prefix.remove(&handle.prefix);
         }
     }
 
     /// Removes all ranges and returns their values.
     pub fn take_all(&mut self) -> Vec<T> {
-        std::mem::take(&mut self.by_stem)
+        std::mem::take(&mut self.by_prefix)
             .into_values()
             .flat_map(BTreeMap::into_values)
             .map(|(_, value)| value)
@@ -64,16 +64,17 @@ impl<T> Ranges<T> {
     /// Removes the ranges that contain `key` and returns their values.
     pub fn take_containing(&mut self, key: &[u8]) -> Vec<T> {
         let mut taken = Vec::new();
-        let mut longest = Some(key);
-        while let Some(beginning) = longest {
-            let up_to = (Bound::Unbounded, Bound::Included(beginning));
-            let Some((stem, ranges)) = self.by_stem.range_mut::<[u8], _>(up_to).next_back() else {
+        let mut upper_bound = Some(key);
+        while let Some(bound) = upper_bound {
+            let up_to = (Bound::Unbounded, Bound::Included(bound));
+            let Some((prefix, ranges)) = self.by_prefix.range_mut::<[u8], _>(up_to).next_back()
+            else {
                 break;
             };
-            let common = common_length(stem, key);
-            if common < stem.len() {
-                // Any smaller stem that is a prefix of the key is also a prefix of this stem.
-                longest = Some(&key[..common]);
+            let common = common_length(prefix, key);
+            if common < prefix.len() {
+                // Any smaller prefix that matches the key is also a prefix of this one.
+                upper_bound = Some(&key[..common]);
                 continue;
             }
             taken.extend(
@@ -82,20 +83,20 @@ impl<T> Ranges<T> {
                     .map(|(_, (_, value))| value),
             );
             if ranges.is_empty() {
-                self.by_stem.remove(&key[..common]);
+                self.by_prefix.remove(&key[..common]);
             }
-            longest = common.checked_sub(1).map(|shorter| &key[..shorter]);
+            upper_bound = common.checked_sub(1).map(|shorter| &key[..shorter]);
         }
         taken
     }
 }
 
-fn common_length(one: &[u8], other: &[u8]) -> usize {
-    one.iter().zip(other).take_while(|(one, other)| one == other).count()
+fn common_length(left: &[u8], right: &[u8]) -> usize {
+    left.iter().zip(right).take_while(|(left, right)| left == right).count()
 }
 
 /// The common prefix of all keys in a range.
-fn stem(range: &KeyRange) -> Bytes {
+fn common_prefix(range: &KeyRange) -> Bytes {
     let start = &range.start;
     match &range.end {
         RangeEnd::Single => start.clone(),
@@ -127,7 +128,7 @@ mod tests {
     #[test]
     fn prefix_range_is_indexed_by_its_prefix() {
         assert_eq!(
-            stem(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())),
+            common_prefix(&KeyRange::new(&"/registry/pods/".into(), &"/registry/pods0".into())),
             "/registry/pods/"
         );
     }
@@ -140,18 +141,18 @@ mod tests {
         ) {
             let mut ranges = Ranges::default();
             let mut model = Vec::new();
-            for (number, (start, end, is_removed)) in intervals.iter().enumerate() {
-                let place = ranges.insert(KeyRange::new(start, end), number);
+            for (id, (start, end, is_removed)) in intervals.iter().enumerate() {
+                let handle = ranges.insert(KeyRange::new(start, end), id);
                 if *is_removed {
-                    ranges.remove(&place);
+                    ranges.remove(&handle);
                 } else {
-                    model.push((KeyRange::new(start, end), number));
+                    model.push((KeyRange::new(start, end), id));
                 }
             }
             for key in keys {
                 let mut taken = ranges.take_containing(&key);
                 taken.sort_unstable();
-                let expected = model.extract_if(.., |(range, _)| range.contains(&key)).map(|(_, number)| number);
+                let expected = model.extract_if(.., |(range, _)| range.contains(&key)).map(|(_, id)| id);
                 prop_assert_eq!(taken, expected.collect::<Vec<_>>());
             }
             prop_assert_eq!(

@@ -12,12 +12,16 @@
 
 use kontiki_proto::mvccpb::Event;
 
-use super::{Batch, Lost};
+use super::{Batch, WatchError};
 use crate::error::Error;
 
 // Alias that keeps the earlier public path working.
 #[doc(hidden)]
 pub use self::ResumeMode as Way;
+
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::check_disk_read as through_disk;
 
 /// Whether a watch is live or catching up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +37,21 @@ impl ResumeMode {
     ///
     /// # Errors
     /// Fails if the watch is not live and `from` is compacted.
-    pub fn of(from: i64, follows: bool, compacted: impl FnOnce() -> i64) -> Result<Self, Lost> {
-        if follows { Ok(Self::Live) } else { is_there(from, compacted()).map(|()| Self::History) }
+    pub fn new(
+        from: i64,
+        is_live: bool,
+        compacted: impl FnOnce() -> i64,
+    ) -> Result<Self, WatchError> {
+        if is_live {
+            Ok(Self::Live)
+        } else {
+            check_not_compacted(from, compacted()).map(|()| Self::History)
+        }
     }
 
     /// Prepares a batch read from memory: strips pre-compaction values unless the watch is live.
     #[must_use]
-    pub fn through_memory(self, batch: Batch, compacted: impl FnOnce() -> i64) -> Batch {
+    pub fn filter_cached(self, batch: Batch, compacted: impl FnOnce() -> i64) -> Batch {
         match self {
             Self::Live => batch,
             Self::History => without_compacted(batch, compacted()),
@@ -51,22 +63,22 @@ impl ResumeMode {
 /// read.
 ///
 /// # Errors
-/// Returns `Lost::Compacted` if `from` is compacted: the read may have gaps, and its error is
-/// ignored. Otherwise converts a read error with `unreadable`.
-pub fn through_disk<E>(
+/// Returns `WatchError::Compacted` if `from` is compacted: the read may have gaps, and its error is
+/// ignored. Otherwise converts a read error with `convert_error`.
+pub fn check_disk_read<E>(
     from: i64,
     read: Result<Batch, E>,
     compacted: i64,
-    unreadable: impl FnOnce(E) -> Error,
-) -> Result<Batch, Lost> {
-    is_there(from, compacted)?;
+    convert_error: impl FnOnce(E) -> Error,
+) -> Result<Batch, WatchError> {
+    check_not_compacted(from, compacted)?;
     read.map(|batch| without_compacted(batch, compacted))
-        .map_err(|error| Lost::Unreadable(unreadable(error)))
+        .map_err(|error| WatchError::Unreadable(convert_error(error)))
 }
 
 /// Fails if `revision` is compacted.
-fn is_there(revision: i64, compacted: i64) -> Result<(), Lost> {
-    if revision < compacted { Err(Lost::Compacted(compacted)) } else { Ok(()) }
+fn check_not_compacted(revision: i64, compacted: i64) -> Result<(), WatchError> {
+    if revision < compacted { Err(WatchError::Compacted(compacted)) } else { Ok(()) }
 }
 
 /// Strips previous values from before the compacted revision, even if they are still stored.

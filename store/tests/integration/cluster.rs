@@ -170,7 +170,7 @@ async fn a_member_far_behind_gets_a_snapshot() {
     // Write one entry at a time until the log is purged past the stopped member's position.
     let writing = async {
         let mut number = 0;
-        while cluster.member(leader).log_begin().unwrap() <= applied + 1 {
+        while cluster.member(leader).first_log_index().unwrap() <= applied + 1 {
             cluster.member(leader).put(put(&format!("n{number}"), "1")).await.unwrap();
             number += 1;
         }

@@ -264,7 +264,7 @@ async fn snapshot_does_not_spread_corruption() {
     let mut keys = 0;
     let writing = async {
         while keys < KEYS
-            || cluster.members.iter().flatten().any(|member| member.log_begin().unwrap() < 50)
+            || cluster.members.iter().flatten().any(|member| member.first_log_index().unwrap() < 50)
         {
             cluster.member(leader).put(put(keys)).await.unwrap();
             keys += 1;

@@ -410,7 +410,8 @@ async fn member_killed_during_bootstrap_can_restart() {
     let first = addresses();
     let options = options("a", directory.path(), first, &[("a", first.1)]);
     std::fs::create_dir(&options.data_dir).unwrap();
-    identity::begin(&options.data_dir, &identity::of_new(&options).unwrap()).unwrap();
+    identity::begin_bootstrap(&options.data_dir, &identity::for_new_cluster(&options).unwrap())
+        .unwrap();
     start(options).await;
 }
 

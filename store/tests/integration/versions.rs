@@ -7,7 +7,7 @@ use std::time::Duration;
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
 use kontiki_store::log_version::TooOld;
-use kontiki_store::service::identity::{self, Begin};
+use kontiki_store::service::identity::{self, Identity};
 use kontiki_store::{ClusterState, Handle, LogVersion, Options, Service, StartError};
 
 use crate::common::{Running, own_address};
@@ -68,7 +68,7 @@ impl Plan {
     async fn add_joined(&self, leader: &Handle) {
         let member_id = leader.member_add(vec![self.url(1)], true, 1).await.unwrap().id;
         let begin =
-            Begin { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
+            Identity { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
         let data_dir = self.options(1, OLD).data_dir;
         std::fs::create_dir(&data_dir).unwrap();
         identity::write(&data_dir, &begin).unwrap();
@@ -113,7 +113,7 @@ async fn outlive_log(leader: &Handle) {
     let applied = leader.status().await.unwrap().raft_applied_index;
     until(async || {
         put(leader, "filler").await;
-        leader.log_begin().unwrap() > applied
+        leader.first_log_index().unwrap() > applied
     })
     .await;
 }

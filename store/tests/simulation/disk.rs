@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use kontiki_store::raft::log::device::{Device, Held, Record};
+use kontiki_store::raft::log::device::{Device, Record, StoredState};
 use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -171,8 +171,8 @@ impl Device for Disk {
             .collect())
     }
 
-    fn held(&self) -> Result<Held, IoError> {
+    fn held(&self) -> Result<StoredState, IoError> {
         let Image { entries, vote, committed, purged } = self.inner.lock().seen.clone();
-        Ok(Held { vote, committed, purged, last: entries.into_iter().next_back() })
+        Ok(StoredState { vote, committed, purged, last: entries.into_iter().next_back() })
     }
 }

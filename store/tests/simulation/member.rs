@@ -166,7 +166,7 @@ impl Member {
         let watched = self.watched.clone();
         let parked = self.parked.clone();
         runtime.spawn(async move {
-            match Service::start_within(options, surroundings).await {
+            match Service::start_in_environment(options, surroundings).await {
                 Ok(started) => {
                     trace.note(format_args!("member {number} runs"));
                     *slot.lock() = Some(started.clone());

@@ -75,7 +75,7 @@ fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, Str
     let answers = write(cluster, leader, 100, 10)?;
     *disk.stall_ms.lock() = 0;
     cluster.pass(1000);
-    let begin = cluster.handle(leader)?.log_begin().map_err(|error| error.to_string())?;
+    let begin = cluster.handle(leader)?.first_log_index().map_err(|error| error.to_string())?;
     demand(
         begin > 50,
         format_args!("the log still begins at {begin}; terms are {:?}", cluster.terms()),

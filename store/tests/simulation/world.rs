@@ -126,7 +126,7 @@ pub struct Report {
 pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
     match bug {
-        Some(Injection::Store(bug)) => kontiki_store::fault::make(bug),
+        Some(Injection::Store(bug)) => kontiki_store::fault::inject(bug),
         Some(Injection::LyingDisks) => {
             world
                 .members

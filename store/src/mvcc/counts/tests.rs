@@ -48,34 +48,34 @@ impl Store {
         let mut keys = self.keys(self.last()).clone();
         for key in numbers.into_iter().map(key) {
             let is_new = !keys.remove(&key) && keys.insert(key.clone());
-            self.counts.note(revision, &key, if is_new { 1 } else { -1 });
+            self.counts.record_delta(revision, &key, if is_new { 1 } else { -1 });
         }
-        self.counts.bound(keys.len());
+        self.counts.reset_if_oversized(keys.len());
         self.revisions.push(keys);
     }
 
     /// Returns the count and the scans that it required.
-    fn ask(&self, range: &KeyRange, revision: i64) -> (usize, Vec<Walk>) {
-        let Tally { known, unknown } = self.counts.tally(range, revision);
-        let walk = |part: KeyRange| {
-            let mut walk = Walk::new(part.clone(), SPAN_KEYS);
+    fn query(&self, range: &KeyRange, revision: i64) -> (usize, Vec<CountingScan>) {
+        let CachedCount { known, unknown } = self.counts.lookup(range, revision);
+        let scan = |part: KeyRange| {
+            let mut scan = CountingScan::new(part.clone(), SPAN_KEYS);
             self.keys(revision)
                 .iter()
                 .filter(|key| part.contains(key))
-                .for_each(|key| walk.pass(key));
-            walk
+                .for_each(|key| scan.add_key(key));
+            scan
         };
-        let walks: Vec<_> = unknown.into_iter().map(walk).collect();
-        (known + walks.iter().map(Walk::count).sum::<usize>(), walks)
+        let scans: Vec<_> = unknown.into_iter().map(scan).collect();
+        (known + scans.iter().map(CountingScan::count).sum::<usize>(), scans)
     }
 
     /// Returns the count and the number of keys scanned, and caches the results.
     fn count(&mut self, range: &KeyRange, revision: i64) -> (usize, usize) {
-        let (count, walks) = self.ask(range, revision);
-        for walk in &walks {
-            self.counts.learn(walk, revision);
+        let (count, scans) = self.query(range, revision);
+        for scan in &scans {
+            self.counts.record_scan(scan, revision);
         }
-        (count, walks.iter().map(Walk::count).sum())
+        (count, scans.iter().map(CountingScan::count).sum())
     }
 }
 
@@ -99,9 +99,9 @@ fn later_pages_at_an_old_revision_scan_few_keys() {
     assert_eq!(store.count(&between(0, Some(100)), 1), (100, 100));
     for start in 1..100 {
         store.toggle([start + 1000, start - 1]);
-        let (count, walked) = store.count(&between(start, Some(100)), 1);
+        let (count, scanned) = store.count(&between(start, Some(100)), 1);
         assert_eq!(count, usize::from(100 - start));
-        assert!(walked < SPAN_KEYS, "{walked} keys for the page from {start}");
+        assert!(scanned < SPAN_KEYS, "{scanned} keys for the page from {start}");
     }
 }
 
@@ -110,12 +110,12 @@ fn only_span_whose_count_history_was_evicted_is_rescanned() {
     let mut store = Store::with((0..100).map(key));
     let all = between(0, None);
     store.count(&all, 1);
-    for _ in 0..=SPAN_STEPS_MAX {
+    for _ in 0..=SPAN_DELTAS_MAX {
         store.toggle([50]);
     }
     assert_eq!(store.count(&all, 1), (100, SPAN_KEYS));
     assert_eq!([2, store.last()].map(|revision| store.count(&all, revision)), [(99, 0); 2]);
-    assert!(store.counts.spans.values().all(|span| span.steps.len() <= SPAN_STEPS_MAX));
+    assert!(store.counts.spans.values().all(|span| span.deltas.len() <= SPAN_DELTAS_MAX));
 }
 
 #[test]
@@ -137,9 +137,9 @@ fn spans_are_reset_after_mass_deletion_and_never_start_at_long_keys() {
 enum Step {
     Toggle(BTreeSet<u16>),
     /// Counts a range, the given number of revisions in the past.
-    Ask(KeyRange, i64),
+    Query(KeyRange, i64),
     /// Caches the result of a finished scan, possibly after other scans and writes.
-    Learn(usize),
+    RecordScan(usize),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -148,8 +148,8 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         prop::collection::btree_set(0_u16..64, 1..4).prop_map(Step::Toggle),
         (bound(), prop::option::of(bound()), ago)
-            .prop_map(|(start, end, ago)| Step::Ask(between(start, end), ago)),
-        any::<usize>().prop_map(Step::Learn),
+            .prop_map(|(start, end, ago)| Step::Query(between(start, end), ago)),
+        any::<usize>().prop_map(Step::RecordScan),
     ]
 }
 
@@ -164,20 +164,20 @@ proptest! {
         for step in steps {
             match step {
                 Step::Toggle(numbers) => store.toggle(numbers),
-                Step::Ask(range, ago) => {
+                Step::Query(range, ago) => {
                     let revision = (store.last() - ago).max(0);
-                    let (count, walks) = store.ask(&range, revision);
+                    let (count, scans) = store.query(&range, revision);
                     prop_assert_eq!(
                         count,
                         store.keys(revision).iter().filter(|key| range.contains(key)).count(),
                     );
-                    ended.push((walks, revision));
+                    ended.push((scans, revision));
                 }
-                Step::Learn(_) if ended.is_empty() => {}
-                Step::Learn(which) => {
-                    let (walks, revision) = ended.swap_remove(which % ended.len());
-                    for walk in &walks {
-                        store.counts.learn(walk, revision);
+                Step::RecordScan(_) if ended.is_empty() => {}
+                Step::RecordScan(which) => {
+                    let (scans, revision) = ended.swap_remove(which % ended.len());
+                    for scan in &scans {
+                        store.counts.record_scan(scan, revision);
                     }
                 }
             }

@@ -9,7 +9,7 @@ use crate::raft::types::{Config, Peer};
 
 /// A single membership change.
 #[derive(Debug)]
-pub enum Step {
+pub enum MembershipChange {
     /// Adds a member as a learner.
     Add(u64, Peer),
     /// Replaces a member's peer information.
@@ -24,27 +24,27 @@ pub enum Step {
 
 impl Engine {
     /// Executes a change on the leader and returns its log index.
-    pub async fn change(&self, step: Step) -> Result<u64, Error> {
-        let describe = |id, peer| ChangeMembers::SetNodes([(id, peer)].into());
-        let change: ChangeMembers<u64, Peer> = match step {
-            Step::Add(id, peer) => ChangeMembers::AddNodes([(id, peer)].into()),
-            Step::Update(id, peer) => describe(id, peer),
-            Step::Promote(id, peer) => ChangeMembers::Batch(vec![
-                describe(id, peer),
+    pub async fn change(&self, requested: MembershipChange) -> Result<u64, Error> {
+        let set_node = |id, peer| ChangeMembers::SetNodes([(id, peer)].into());
+        let change: ChangeMembers<u64, Peer> = match requested {
+            MembershipChange::Add(id, peer) => ChangeMembers::AddNodes([(id, peer)].into()),
+            MembershipChange::Update(id, peer) => set_node(id, peer),
+            MembershipChange::Promote(id, peer) => ChangeMembers::Batch(vec![
+                set_node(id, peer),
                 ChangeMembers::AddVoterIds([id].into()),
             ]),
-            Step::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),
-            Step::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
+            MembershipChange::RemoveVoter(id) => ChangeMembers::RemoveVoters([id].into()),
+            MembershipChange::RemoveLearner(id) => ChangeMembers::RemoveNodes([id].into()),
         };
         match self.raft.change_membership(change, false).await {
             Ok(written) => Ok(written.log_id.index),
-            Err(RaftError::APIError(error)) => Err(refusal(&error)),
+            Err(RaftError::APIError(error)) => Err(to_store_error(&error)),
             Err(RaftError::Fatal(_)) => Err(Error::Stopped),
         }
     }
 }
 
-fn refusal(error: &ClientWriteError<Config>) -> Error {
+fn to_store_error(error: &ClientWriteError<Config>) -> Error {
     match error {
         ClientWriteError::ForwardToLeader(_) => Error::NotLeader,
         ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {

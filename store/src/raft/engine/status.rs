@@ -39,17 +39,17 @@ pub struct Role {
 }
 
 /// A subscription to a member's role. Commits do not wake its waiters.
-pub struct Roles(WatchReceiverOf<Config, RaftServerMetrics<Config>>);
+pub struct RoleWatcher(WatchReceiverOf<Config, RaftServerMetrics<Config>>);
 
-impl Roles {
+impl RoleWatcher {
     /// Returns the current role and marks it as seen.
-    pub fn now(&mut self) -> Role {
-        let now = self.0.borrow_and_update();
+    pub fn current(&mut self) -> Role {
+        let metrics = self.0.borrow_and_update();
         Role {
-            leader: now.current_leader.map(|_| now.vote.leader_id),
-            term: now.vote.leader_id.term,
-            leads: now.state == ServerState::Leader,
-            membership: now.membership_config.clone(),
+            leader: metrics.current_leader.map(|_| metrics.vote.leader_id),
+            term: metrics.vote.leader_id.term,
+            leads: metrics.state == ServerState::Leader,
+            membership: metrics.membership_config.clone(),
         }
     }
 
@@ -60,7 +60,7 @@ impl Roles {
 }
 
 /// A consistent view of a leader's state, available once it has committed an entry in its own term.
-pub struct Lead {
+pub struct LeaderStatus {
     /// The leader's ID and term.
     pub leader: LeaderId,
     /// The commit index, which covers every write that the leader may have acknowledged.
@@ -72,8 +72,8 @@ pub struct Lead {
 impl Engine {
     /// Subscribes to changes of this member's role.
     #[must_use]
-    pub fn roles(&self) -> Roles {
-        Roles(self.raft.server_metrics())
+    pub fn roles(&self) -> RoleWatcher {
+        RoleWatcher(self.raft.server_metrics())
     }
 
     /// The effective membership, which may not be applied yet.
@@ -111,7 +111,7 @@ impl Engine {
 
     /// The members that acknowledged this leader less than `within` ago.
     #[must_use]
-    pub fn answering(&self, within: Duration) -> Vec<u64> {
+    pub fn active_members(&self, within: Duration) -> Vec<u64> {
         let data = self.raft.data_metrics();
         let data = data.borrow_watched();
         let acks = data.heartbeat.iter().flatten();
@@ -122,20 +122,20 @@ impl Engine {
 
     /// Time since a quorum last acknowledged this member as leader.
     #[must_use]
-    pub fn quorum_silence(&self) -> Option<Duration> {
+    pub fn time_since_quorum_ack(&self) -> Option<Duration> {
         self.raft.data_metrics().borrow_watched().last_quorum_acked.map(|acked| acked.elapsed())
     }
 
     /// The fatal error that stopped Raft, if one was reported.
     #[must_use]
-    pub fn failure(&self) -> Option<String> {
+    pub fn fatal_error(&self) -> Option<String> {
         self.raft
             .metrics()
             .borrow_watched()
             .running_state
             .as_ref()
             .err()
-            .map(|why| format!("{why:?}"))
+            .map(|error| format!("{error:?}"))
     }
 
     /// This member's vote, read after the start of this call.
@@ -147,16 +147,20 @@ impl Engine {
     ///
     /// # Errors
     /// The member is not the leader, or has not committed an entry in its term yet.
-    pub async fn lead(&self) -> Result<Lead, Error> {
+    pub async fn leader_status(&self) -> Result<LeaderStatus, Error> {
         let member = self.member;
         let read = self.raft.with_raft_state(move |state| {
             let vote: Vote = *state.vote_ref();
             let committed = state
                 .local_committed()
                 .filter(|committed| committed.leader_id == vote.leader_id)?;
-            let leads = vote.committed && vote.leader_id.node_id == member;
+            let is_leader = vote.committed && vote.leader_id.node_id == member;
             let membership = state.membership_state.effective().clone();
-            leads.then_some(Lead { leader: vote.leader_id, committed: committed.index, membership })
+            is_leader.then_some(LeaderStatus {
+                leader: vote.leader_id,
+                committed: committed.index,
+                membership,
+            })
         });
         read.await.map_err(|_| Error::Stopped)?.ok_or(Error::NotLeader)
     }

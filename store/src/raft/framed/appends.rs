@@ -9,7 +9,7 @@ use futures::Sink;
 use futures::stream::{Fuse, Stream, StreamExt};
 use kontiki_proto::kontiki::store::v1 as pb;
 
-use super::{Line, Purpose, dial, ended, is_open};
+use super::{FramedConnection, Purpose, closed_error, dial, is_open};
 use crate::raft::network::Network;
 
 // Alias for backward compatibility.
@@ -18,7 +18,7 @@ pub use self::AppendChannel as Way;
 
 /// Keeps the idle connection to a peer between streams, to avoid a handshake per stream.
 #[derive(Default)]
-pub struct AppendChannel(Option<Line<pb::AppendResponse>>);
+pub struct AppendChannel(Option<FramedConnection<pb::AppendResponse>>);
 
 impl AppendChannel {
     async fn open(
@@ -26,11 +26,11 @@ impl AppendChannel {
         network: &Network,
         member: u64,
         url: &str,
-    ) -> Result<Line<pb::AppendResponse>, IoError> {
-        if let Some(mut open) = self.0.take()
-            && is_open(&mut open)
+    ) -> Result<FramedConnection<pb::AppendResponse>, IoError> {
+        if let Some(mut idle) = self.0.take()
+            && is_open(&mut idle)
         {
-            return Ok(open);
+            return Ok(idle);
         }
         dial(network, member, url, Purpose::Appends).await
     }
@@ -48,71 +48,77 @@ impl AppendChannel {
     where
         S: Stream<Item = pb::AppendRequest> + Unpin,
     {
-        let line = self.open(network, member, url).await?;
-        Ok(Appends { way: self, line: Some(line), requests: requests.fuse(), due: 0 })
+        let connection = self.open(network, member, url).await?;
+        Ok(AppendStream {
+            channel: self,
+            connection: Some(connection),
+            requests: requests.fuse(),
+            outstanding: 0,
+        })
     }
 }
 
 /// An append stream in progress.
-struct Appends<'s, S> {
-    way: &'s mut AppendChannel,
+struct AppendStream<'s, S> {
+    channel: &'s mut AppendChannel,
     /// `None` after an error or the end of the stream.
-    line: Option<Line<pb::AppendResponse>>,
+    connection: Option<FramedConnection<pb::AppendResponse>>,
     requests: Fuse<S>,
     /// Number of outstanding responses.
-    due: usize,
+    outstanding: usize,
 }
 
-impl<S: Stream<Item = pb::AppendRequest> + Unpin> Appends<'_, S> {
+impl<S: Stream<Item = pb::AppendRequest> + Unpin> AppendStream<'_, S> {
     /// Sends ready requests until the connection applies backpressure. Returns whether everything
     /// has been flushed.
     fn poll_send(&mut self, context: &mut Context<'_>) -> Result<bool, IoError> {
-        let Some(line) = &mut self.line else { return Ok(true) };
-        let is_current = !line.get_ref().is_outdated();
-        let mut line = Pin::new(line);
+        let Some(connection) = &mut self.connection else { return Ok(true) };
+        let is_current = !connection.get_ref().is_outdated();
+        let mut connection = Pin::new(connection);
         while is_current
-            && let Poll::Ready(room) = Sink::<pb::AppendRequest>::poll_ready(line.as_mut(), context)
+            && let Poll::Ready(readiness) =
+                Sink::<pb::AppendRequest>::poll_ready(connection.as_mut(), context)
         {
-            room?;
+            readiness?;
             let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context) else { break };
-            self.due += usize::from(!request.unanswered);
-            line.as_mut().start_send(request)?;
+            self.outstanding += usize::from(!request.unanswered);
+            connection.as_mut().start_send(request)?;
         }
-        match Sink::<pb::AppendRequest>::poll_flush(line, context) {
+        match Sink::<pb::AppendRequest>::poll_flush(connection, context) {
             Poll::Ready(sent) => sent.map(|()| true),
             Poll::Pending => Ok(false),
         }
     }
 }
 
-impl<S: Stream<Item = pb::AppendRequest> + Unpin> Stream for Appends<'_, S> {
+impl<S: Stream<Item = pb::AppendRequest> + Unpin> Stream for AppendStream<'_, S> {
     type Item = Result<pb::AppendResponse, IoError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        let sent = match this.poll_send(context) {
-            Ok(sent) => sent,
+        let is_flushed = match this.poll_send(context) {
+            Ok(is_flushed) => is_flushed,
             Err(error) => {
-                this.line = None;
+                this.connection = None;
                 return Poll::Ready(Some(Err(error)));
             }
         };
-        let Some(line) = &mut this.line else { return Poll::Ready(None) };
-        match line.poll_next_unpin(context) {
-            Poll::Ready(Some(Ok(answer))) => {
-                this.due = this.due.saturating_sub(1);
-                Poll::Ready(Some(Ok(answer)))
+        let Some(connection) = &mut this.connection else { return Poll::Ready(None) };
+        match connection.poll_next_unpin(context) {
+            Poll::Ready(Some(Ok(response))) => {
+                this.outstanding = this.outstanding.saturating_sub(1);
+                Poll::Ready(Some(Ok(response)))
             }
-            Poll::Ready(answer) => {
-                this.line = None;
-                Poll::Ready(Some(Err(answer.and_then(Result::err).unwrap_or_else(ended))))
+            Poll::Ready(response) => {
+                this.connection = None;
+                Poll::Ready(Some(Err(response.and_then(Result::err).unwrap_or_else(closed_error))))
             }
             Poll::Pending
-                if sent
-                    && this.due == 0
-                    && (this.requests.is_done() || line.get_ref().is_outdated()) =>
+                if is_flushed
+                    && this.outstanding == 0
+                    && (this.requests.is_done() || connection.get_ref().is_outdated()) =>
             {
-                this.way.0 = this.line.take();
+                this.channel.0 = this.connection.take();
                 Poll::Ready(None)
             }
             Poll::Pending => Poll::Pending,

@@ -5,7 +5,7 @@ use kontiki_proto::kontiki::store::v1 as pb;
 use prost::Message;
 use tokio_util::codec::Decoder;
 
-use super::{Messages, Other};
+use super::{MessageCodec, RemotePeer};
 use crate::metrics::peers::Peers;
 use crate::raft::{server::to_append, wire};
 
@@ -23,7 +23,7 @@ pub fn messages(stream: &[u8]) -> usize {
 }
 
 fn decode<M: Message + Default>(stream: &[u8]) -> Vec<M> {
-    let mut codec = Messages::<M>::new(Other::Known(Peers::default().of(1)));
+    let mut codec = MessageCodec::<M>::new(RemotePeer::Known(Peers::default().of(1)));
     let mut bytes = BytesMut::from(stream);
     std::iter::from_fn(|| codec.decode(&mut bytes).ok().flatten()).collect()
 }

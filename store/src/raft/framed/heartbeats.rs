@@ -12,25 +12,25 @@ use kontiki_proto::kontiki::store::v1 as pb;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Line, Purpose, ended};
+use super::{FramedConnection, Purpose, closed_error};
 use crate::raft::network::Network;
 
 /// Number of heartbeats without a response after which the connection is considered lost. A
 /// handshake takes three round trips, and each may last up to two heartbeat intervals.
 const MISSED_MAX: u32 = 6;
 
-type Opened = Result<Line<pb::AppendResponse>, IoError>;
+type DialResult = Result<FramedConnection<pb::AppendResponse>, IoError>;
 /// A connection attempt.
-type Calling = BoxFuture<'static, Opened>;
+type DialFuture = BoxFuture<'static, DialResult>;
 
 /// The heartbeat connection to a peer. Cancelling a heartbeat aborts neither the handshake nor the
 /// connection.
 #[derive(Default)]
 pub struct Heartbeats {
-    opening: Option<AbortOnDropHandle<Opened>>,
-    line: Option<Line<pb::AppendResponse>>,
+    dialing: Option<AbortOnDropHandle<DialResult>>,
+    connection: Option<FramedConnection<pb::AppendResponse>>,
     /// Send times of the heartbeats with outstanding responses.
-    sent: VecDeque<Instant>,
+    sent_at: VecDeque<Instant>,
     /// Number of heartbeats attempted since the last response.
     missed: u32,
 }
@@ -44,74 +44,74 @@ impl Heartbeats {
         url: &str,
         request: pb::AppendRequest,
     ) -> Result<pb::AppendResponse, IoError> {
-        let call = || -> Calling {
+        let dial = || -> DialFuture {
             let network = network.clone();
             let url = url.to_owned();
             Box::pin(async move { super::dial(&network, member, &url, Purpose::Appends).await })
         };
-        self.send_by(call, request, &network.counters_of(member).round_trip).await
+        self.send_with(dial, request, &network.counters_or_create(member).round_trip).await
     }
 
-    /// Like `send`, but dials with `call`. Records each response's latency in `round_trip`.
-    async fn send_by(
+    /// Like `send`, but dials with `dial`. Records each response's latency in `round_trip`.
+    async fn send_with(
         &mut self,
-        call: impl Fn() -> Calling,
+        dial: impl Fn() -> DialFuture,
         request: pb::AppendRequest,
         round_trip: &Histogram,
     ) -> Result<pb::AppendResponse, IoError> {
         if self.missed >= MISSED_MAX
-            || self.line.as_ref().is_some_and(|line| line.get_ref().is_outdated())
+            || self.connection.as_ref().is_some_and(|connection| connection.get_ref().is_outdated())
         {
             *self = Self::default();
         }
         self.missed += 1;
-        let was_open = self.line.is_some();
-        let answer = match self.ask(&call, request.clone(), round_trip).await {
+        let was_open = self.connection.is_some();
+        let response = match self.exchange(&dial, request.clone(), round_trip).await {
             // A reused connection may have been closed even though the peer is up, so retry on a
             // new one.
             Err(_) if was_open => {
                 *self = Self::default();
-                self.ask(&call, request, round_trip).await
+                self.exchange(&dial, request, round_trip).await
             }
-            answer => answer,
+            response => response,
         };
         // The peer closes the connection after a rejection.
         use pb::append_response::Result::{Partial, Success};
-        if !answer.as_ref().is_ok_and(|answer| matches!(answer.result(), Success | Partial)) {
+        if !response.as_ref().is_ok_and(|response| matches!(response.result(), Success | Partial)) {
             *self = Self::default();
         }
-        answer
+        response
     }
 
-    async fn ask(
+    async fn exchange(
         &mut self,
-        call: impl Fn() -> Calling,
+        dial: impl Fn() -> DialFuture,
         request: pb::AppendRequest,
         round_trip: &Histogram,
     ) -> Result<pb::AppendResponse, IoError> {
-        let line = match &mut self.line {
-            Some(line) => line,
+        let connection = match &mut self.connection {
+            Some(connection) => connection,
             None => {
-                let opened = self
-                    .opening
-                    .get_or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(call())))
+                let dialed = self
+                    .dialing
+                    .get_or_insert_with(|| AbortOnDropHandle::new(tokio::spawn(dial())))
                     .await;
-                self.opening = None;
-                self.line.insert(opened.map_err(IoError::other)??)
+                self.dialing = None;
+                self.connection.insert(dialed.map_err(IoError::other)??)
             }
         };
-        line.feed(request).await?;
-        self.sent.push_back(Instant::now());
-        SinkExt::<pb::AppendRequest>::flush(line).await?;
+        connection.feed(request).await?;
+        self.sent_at.push_back(Instant::now());
+        SinkExt::<pb::AppendRequest>::flush(connection).await?;
         loop {
-            let answer = line.next().await.ok_or_else(ended)??;
+            let response = connection.next().await.ok_or_else(closed_error)??;
             self.missed = 0;
-            if let Some(sent) = self.sent.pop_front() {
-                round_trip.observe(sent.elapsed().as_secs_f64());
+            if let Some(sent_at) = self.sent_at.pop_front() {
+                round_trip.observe(sent_at.elapsed().as_secs_f64());
             }
             // Skip the responses to earlier, cancelled heartbeats.
-            if self.sent.is_empty() {
-                return Ok(answer);
+            if self.sent_at.is_empty() {
+                return Ok(response);
             }
         }
     }
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
     use crate::metrics::peers::Peers;
-    use crate::raft::framed::{Messages, Other, framed};
+    use crate::raft::framed::{MessageCodec, RemotePeer, framed};
     use crate::tls::Connection;
 
     const INTERVAL: Duration = Duration::from_millis(50);
@@ -139,43 +139,47 @@ mod tests {
     struct Peer {
         handshake: Duration,
         round_trip: Duration,
-        calls: Arc<AtomicUsize>,
+        dials: Arc<AtomicUsize>,
     }
 
     impl Peer {
         fn new(handshake: Duration, round_trip: Duration) -> Self {
-            Self { handshake, round_trip, calls: Arc::default() }
+            Self { handshake, round_trip, dials: Arc::default() }
         }
 
-        fn call(&self) -> Calling {
+        fn dial(&self) -> DialFuture {
             let handshake = self.handshake;
             let round_trip = self.round_trip;
-            self.calls.fetch_add(1, Ordering::Relaxed);
+            self.dials.fetch_add(1, Ordering::Relaxed);
             Box::pin(async move {
                 sleep(handshake).await;
-                let (here, there) = tokio::io::duplex(1 << 16);
-                tokio::spawn(answer(there, round_trip));
-                Ok(framed(Connection::clear(Box::new(here)), other()))
+                let (local, remote) = tokio::io::duplex(1 << 16);
+                tokio::spawn(respond(remote, round_trip));
+                Ok(framed(Connection::clear(Box::new(local)), remote_peer()))
             })
         }
     }
 
-    fn other() -> Other {
-        Other::Known(Peers::default().of(1))
+    fn remote_peer() -> RemotePeer {
+        RemotePeer::Known(Peers::default().of(1))
     }
 
     /// Responds to each request after `round_trip`, independently of earlier responses.
-    async fn answer(connection: tokio::io::DuplexStream, round_trip: Duration) {
+    async fn respond(connection: tokio::io::DuplexStream, round_trip: Duration) {
         let (read, write) = tokio::io::split(connection);
-        let mut requests =
-            tokio_util::codec::FramedRead::new(read, Messages::<pb::AppendRequest>::new(other()));
-        let mut answers =
-            tokio_util::codec::FramedWrite::new(write, Messages::<pb::AppendRequest>::new(other()));
+        let mut requests = tokio_util::codec::FramedRead::new(
+            read,
+            MessageCodec::<pb::AppendRequest>::new(remote_peer()),
+        );
+        let mut responses = tokio_util::codec::FramedWrite::new(
+            write,
+            MessageCodec::<pb::AppendRequest>::new(remote_peer()),
+        );
         let (due, mut next) = tokio::sync::mpsc::channel(64);
         tokio::spawn(async move {
             while let Some((at, log_id)) = next.recv().await {
                 sleep_until(at).await;
-                answers
+                responses
                     .send(pb::AppendResponse { result: Success as i32, log_id, vote: None })
                     .await
                     .unwrap();
@@ -188,7 +192,7 @@ mod tests {
 
     /// Sends `count` heartbeats, one per interval. Returns the index in each response, or `None` on
     /// timeout.
-    async fn heard(peer: &Peer, count: u64) -> Vec<Option<u64>> {
+    async fn send_heartbeats(peer: &Peer, count: u64) -> Vec<Option<u64>> {
         let mut heartbeats = Heartbeats::default();
         let counters = Peers::default().of(1);
         let mut received = vec![];
@@ -196,12 +200,12 @@ mod tests {
             let previous = Some(pb::LogId { index, ..Default::default() });
             let request = pb::AppendRequest { previous, ..Default::default() };
             let next = Instant::now() + INTERVAL;
-            let answer = timeout(
+            let response = timeout(
                 INTERVAL,
-                heartbeats.send_by(|| peer.call(), request, &counters.round_trip),
+                heartbeats.send_with(|| peer.dial(), request, &counters.round_trip),
             )
             .await;
-            received.push(answer.ok().map(|answer| answer.unwrap().log_id.unwrap().index));
+            received.push(response.ok().map(|response| response.unwrap().log_id.unwrap().index));
             sleep_until(next).await;
         }
         received
@@ -210,24 +214,24 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn handshake_may_outlast_the_heartbeat_interval() {
         let peer = Peer::new(3 * INTERVAL - Duration::from_millis(20), Duration::from_millis(10));
-        assert_eq!(heard(&peer, 5).await, [None, None, Some(2), Some(3), Some(4)]);
-        assert_eq!(peer.calls.load(Ordering::Relaxed), 1);
+        assert_eq!(send_heartbeats(&peer, 5).await, [None, None, Some(2), Some(3), Some(4)]);
+        assert_eq!(peer.dials.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn late_response_is_not_matched_to_the_next_heartbeat() {
         let peer = Peer::new(INTERVAL / 2, INTERVAL * 3 / 4);
-        assert_eq!(heard(&peer, 3).await, [None, Some(1), Some(2)]);
-        assert_eq!(peer.calls.load(Ordering::Relaxed), 1);
+        assert_eq!(send_heartbeats(&peer, 3).await, [None, Some(1), Some(2)]);
+        assert_eq!(peer.dials.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_peer_is_redialed() {
         let peer = Peer::new(Duration::ZERO, Duration::from_secs(3600));
         assert_eq!(
-            heard(&peer, u64::from(2 * MISSED_MAX) + 1).await,
+            send_heartbeats(&peer, u64::from(2 * MISSED_MAX) + 1).await,
             vec![None; 2 * MISSED_MAX as usize + 1]
         );
-        assert_eq!(peer.calls.load(Ordering::Relaxed), 3);
+        assert_eq!(peer.dials.load(Ordering::Relaxed), 3);
     }
 }

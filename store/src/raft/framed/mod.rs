@@ -39,16 +39,16 @@ pub use self::unary as questions;
 /// The connection preface, which cannot be mistaken for the start of an HTTP or TLS connection.
 const PREFACE: [u8; 8] = *b"kontiki\x01";
 /// Size of the dialer's member ID and purpose byte, which follow the preface.
-const CALLER_BYTES: usize = 9;
+const DIALER_BYTES: usize = 9;
 /// Size of a message's length prefix.
 const LENGTH_BYTES: usize = 4;
 /// Maximum bytes reserved ahead of incoming data, so that a large length prefix alone cannot force
 /// a large allocation.
-const EXPECTED_BYTES_MAX: usize = 1 << 20;
+const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Write buffer size at which messages are flushed.
-const TOGETHER_BYTES: usize = 64 * 1024;
+const WRITE_BUFFER_BYTES: usize = 64 * 1024;
 /// Read buffer capacity, except while a large message is being received.
-const READ_BYTES: usize = 8 * 1024;
+const READ_BUFFER_BYTES: usize = 8 * 1024;
 
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,14 +56,14 @@ enum Purpose {
     /// Pipelined entries and heartbeats.
     Appends = 1,
     /// Unary requests, one at a time.
-    Questions = 2,
+    Unary = 2,
     /// A reverse connection: the accepting side sends the requests.
-    Answers = 3,
+    Reverse = 3,
 }
 
 impl Purpose {
-    fn of(byte: u8) -> Option<Self> {
-        [Self::Appends, Self::Questions, Self::Answers]
+    fn from_byte(byte: u8) -> Option<Self> {
+        [Self::Appends, Self::Unary, Self::Reverse]
             .into_iter()
             .find(|purpose| *purpose as u8 == byte)
     }
@@ -71,58 +71,58 @@ impl Purpose {
 
 /// The member at the other end.
 #[derive(Clone)]
-enum Other {
+enum RemotePeer {
     Known(PeerCounters),
     /// An unverified member ID. Counters are created only once the ID belongs to a known member
     /// (soon, for a joining member), so that arbitrary IDs cannot exhaust memory.
-    Claimed(Network, u64),
+    Unverified(Network, u64),
 }
 
-impl Other {
+impl RemotePeer {
     fn counters(&mut self) -> Option<&PeerCounters> {
-        if let Self::Claimed(network, member) = self {
+        if let Self::Unverified(network, member) = self {
             *self = Self::Known(network.counters(*member)?);
         }
         match self {
             Self::Known(counters) => Some(counters),
-            Self::Claimed(..) => None,
+            Self::Unverified(..) => None,
         }
     }
 }
 
 /// A codec that encodes any message, decodes messages of type `I`, and updates the peer's byte
 /// counters.
-struct Messages<I> {
-    other: Other,
+struct MessageCodec<I> {
+    peer: RemotePeer,
     incoming: PhantomData<fn() -> I>,
 }
 
 /// A framed connection that receives messages of type `I`.
-type Line<I> = Framed<Connection, Messages<I>>;
+type FramedConnection<I> = Framed<Connection, MessageCodec<I>>;
 
-impl<I> Messages<I> {
-    fn new(other: Other) -> Self {
-        Self { other, incoming: PhantomData }
+impl<I> MessageCodec<I> {
+    fn new(peer: RemotePeer) -> Self {
+        Self { peer, incoming: PhantomData }
     }
 }
 
-impl<O: Message, I> Encoder<O> for Messages<I> {
+impl<O: Message, I> Encoder<O> for MessageCodec<I> {
     type Error = IoError;
 
     fn encode(&mut self, message: O, bytes: &mut BytesMut) -> Result<(), IoError> {
         let length = message.encoded_len();
-        let head = u32::try_from(length).map_err(|_| IoError::from(ErrorKind::FileTooLarge))?;
+        let prefix = u32::try_from(length).map_err(|_| IoError::from(ErrorKind::FileTooLarge))?;
         bytes.reserve(LENGTH_BYTES + length);
-        bytes.put_u32(head);
+        bytes.put_u32(prefix);
         message.encode_raw(bytes);
-        if let Some(counters) = self.other.counters() {
+        if let Some(counters) = self.peer.counters() {
             counters.sent.inc_by(length as u64);
         }
         Ok(())
     }
 }
 
-impl<I: Message + Default> Decoder for Messages<I> {
+impl<I: Message + Default> Decoder for MessageCodec<I> {
     type Item = I;
     type Error = IoError;
 
@@ -138,36 +138,36 @@ impl<I: Message + Default> Decoder for Messages<I> {
             ));
         }
         let Some(message) = bytes.get(LENGTH_BYTES..LENGTH_BYTES + length) else {
-            bytes.reserve((LENGTH_BYTES + length - bytes.len()).min(EXPECTED_BYTES_MAX));
+            bytes.reserve((LENGTH_BYTES + length - bytes.len()).min(RESERVE_BYTES_MAX));
             return Ok(None);
         };
         // Copy the message, so that retaining one of its keys does not keep the shared read buffer
         // alive.
         let message = I::decode(Bytes::copy_from_slice(message));
         bytes.advance(LENGTH_BYTES + length);
-        if bytes.is_empty() && length > READ_BYTES {
-            *bytes = BytesMut::with_capacity(READ_BYTES);
+        if bytes.is_empty() && length > READ_BUFFER_BYTES {
+            *bytes = BytesMut::with_capacity(READ_BUFFER_BYTES);
         }
-        if let Some(counters) = self.other.counters() {
+        if let Some(counters) = self.peer.counters() {
             counters.received.inc_by(length as u64);
         }
         message.map(Some).map_err(|error| IoError::new(ErrorKind::InvalidData, error))
     }
 }
 
-fn framed<I: Message + Default>(connection: Connection, other: Other) -> Line<I> {
-    let mut line = Framed::with_capacity(connection, Messages::new(other), READ_BYTES);
-    line.set_backpressure_boundary(TOGETHER_BYTES);
-    line
+fn framed<I: Message + Default>(connection: Connection, peer: RemotePeer) -> FramedConnection<I> {
+    let mut framed = Framed::with_capacity(connection, MessageCodec::new(peer), READ_BUFFER_BYTES);
+    framed.set_backpressure_boundary(WRITE_BUFFER_BYTES);
+    framed
 }
 
 /// Whether an idle connection can be reused. No response is outstanding, so readability can only
 /// mean that it was closed.
-fn is_open<I: Message + Default>(line: &mut Line<I>) -> bool {
-    !line.get_ref().is_outdated() && line.next().now_or_never().is_none()
+fn is_open<I: Message + Default>(connection: &mut FramedConnection<I>) -> bool {
+    !connection.get_ref().is_outdated() && connection.next().now_or_never().is_none()
 }
 
-fn ended() -> IoError {
+fn closed_error() -> IoError {
     IoError::new(ErrorKind::UnexpectedEof, "the peer closed the connection")
 }
 
@@ -177,14 +177,14 @@ async fn dial<I: Message + Default>(
     member: u64,
     url: &str,
     purpose: Purpose,
-) -> Result<Line<I>, IoError> {
+) -> Result<FramedConnection<I>, IoError> {
     let mut connection = network.connect(url).await?;
-    let mut begin = BytesMut::with_capacity(PREFACE.len() + CALLER_BYTES);
-    begin.put_slice(&PREFACE);
-    begin.put_u64(network.own());
-    begin.put_u8(purpose as u8);
-    connection.write_all(&begin).await?;
-    Ok(framed(connection, Other::Known(network.counters_of(member))))
+    let mut preface = BytesMut::with_capacity(PREFACE.len() + DIALER_BYTES);
+    preface.put_slice(&PREFACE);
+    preface.put_u64(network.member_id());
+    preface.put_u8(purpose as u8);
+    connection.write_all(&preface).await?;
+    Ok(framed(connection, RemotePeer::Known(network.counters_or_create(member))))
 }
 
 #[cfg(test)]
@@ -195,8 +195,8 @@ mod tests {
     use super::*;
     use crate::metrics::peers::Peers;
 
-    fn messages() -> Messages<pb::ProposeRequest> {
-        Messages::new(Other::Known(Peers::default().of(1)))
+    fn messages() -> MessageCodec<pb::ProposeRequest> {
+        MessageCodec::new(RemotePeer::Known(Peers::default().of(1)))
     }
 
     #[test]
@@ -205,19 +205,19 @@ mod tests {
             |bytes| pb::ProposeRequest { term: 3, leader: 1, batch: vec![7; bytes].into() };
         let mut codec = messages();
         let mut sent = BytesMut::new();
-        for bytes in [0, 5, 3 * READ_BYTES] {
+        for bytes in [0, 5, 3 * READ_BUFFER_BYTES] {
             codec.encode(request(bytes), &mut sent).unwrap();
         }
         for chunk in [1, 2, 4096, sent.len()] {
             let mut arrived = BytesMut::new();
-            let mut found = Vec::new();
+            let mut decoded = Vec::new();
             for chunk in sent.chunks(chunk) {
                 arrived.extend_from_slice(chunk);
                 while let Some(message) = codec.decode(&mut arrived).unwrap() {
-                    found.push(message.batch.len());
+                    decoded.push(message.batch.len());
                 }
             }
-            assert_eq!(found, [0, 5, 3 * READ_BYTES], "in chunks of {chunk} bytes");
+            assert_eq!(decoded, [0, 5, 3 * READ_BUFFER_BYTES], "in chunks of {chunk} bytes");
         }
     }
 
@@ -226,7 +226,7 @@ mod tests {
         let mut claimed =
             BytesMut::from(&u32::try_from(PEER_MESSAGE_BYTES_MAX).unwrap().to_be_bytes()[..]);
         assert!(messages().decode(&mut claimed).unwrap().is_none());
-        assert!(claimed.capacity() <= 2 * EXPECTED_BYTES_MAX);
+        assert!(claimed.capacity() <= 2 * RESERVE_BYTES_MAX);
         assert!(messages().decode(&mut BytesMut::from(&[0xff; 4][..])).is_err());
     }
 }

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, FramedWrite};
 
 use super::unary::{Answer, Question};
-use super::{CALLER_BYTES, Line, Messages, Other, PREFACE, Purpose, framed};
+use super::{DIALER_BYTES, FramedConnection, MessageCodec, PREFACE, Purpose, RemotePeer, framed};
 use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
@@ -29,14 +29,18 @@ use crate::raft::wire;
 use crate::service::core::Core;
 use crate::tls::Connection;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::demultiplex as sort;
+
 /// Timeout for reading each part of the connection preface.
-const BEGIN_TIMEOUT: Duration = Duration::from_secs(5);
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections queued for the gRPC server.
 const ACCEPTED_MAX: usize = 64;
 
 /// Serves framed connections until the member stops. Returns a channel that yields all other
 /// connections.
-pub fn sort(
+pub fn demultiplex(
     core: Arc<Core>,
     engine: Engine,
     mut incoming: mpsc::Receiver<Result<Connection, IoError>>,
@@ -50,7 +54,10 @@ pub fn sort(
             let others = others.clone();
             tokio::spawn(async move {
                 let stop = core.stop.clone();
-                drop(stop.run_until_cancelled(answer(core, raft, connection, others)).await);
+                drop(
+                    stop.run_until_cancelled(serve_connection(core, raft, connection, others))
+                        .await,
+                );
             });
         }
     });
@@ -58,34 +65,32 @@ pub fn sort(
 }
 
 /// Serves or forwards one connection. A closed connection is harmless, because the peer redials.
-async fn answer(
+async fn serve_connection(
     core: Arc<Core>,
     raft: Raft,
     mut connection: Connection,
     others: mpsc::Sender<Result<Connection, IoError>>,
 ) -> Result<(), IoError> {
-    let mut begin = [0; PREFACE.len()];
-    tokio::time::timeout(BEGIN_TIMEOUT, connection.read_exact(&mut begin)).await??;
-    if begin != PREFACE {
-        drop(others.send(Ok(connection.after(&begin))).await);
+    let mut preface = [0; PREFACE.len()];
+    tokio::time::timeout(PREFACE_TIMEOUT, connection.read_exact(&mut preface)).await??;
+    if preface != PREFACE {
+        drop(others.send(Ok(connection.after(&preface))).await);
         return Ok(());
     }
-    let mut caller = [0; CALLER_BYTES];
-    tokio::time::timeout(BEGIN_TIMEOUT, connection.read_exact(&mut caller)).await??;
+    let mut caller = [0; DIALER_BYTES];
+    tokio::time::timeout(PREFACE_TIMEOUT, connection.read_exact(&mut caller)).await??;
     let [member @ .., purpose] = caller;
     let member = u64::from_be_bytes(member);
-    let caller = Other::Claimed(core.network.clone(), member);
-    match Purpose::of(purpose) {
-        Some(Purpose::Appends) => appends(core, raft, connection, caller).await,
-        Some(Purpose::Questions) => {
-            questions(&core, framed(connection, caller), Some(member)).await
-        }
-        Some(Purpose::Answers) => {
-            if core.network.may_know(member) {
-                // The network stores this connection, so `Other::Claimed` would form a reference
-                // cycle and leak the member after shutdown.
-                let caller = Other::Known(core.network.counters_of(member));
-                core.network.offers().add(member, framed(connection, caller));
+    let caller = RemotePeer::Unverified(core.network.clone(), member);
+    match Purpose::from_byte(purpose) {
+        Some(Purpose::Appends) => serve_appends(core, raft, connection, caller).await,
+        Some(Purpose::Unary) => serve_unary(&core, framed(connection, caller), Some(member)).await,
+        Some(Purpose::Reverse) => {
+            if core.network.may_be_peer(member) {
+                // The network stores this connection, so `RemotePeer::Unverified` would form a
+                // reference cycle and leak the member after shutdown.
+                let caller = RemotePeer::Known(core.network.counters_or_create(member));
+                core.network.reverse_connections().add(member, framed(connection, caller));
             }
             Ok(())
         }
@@ -94,34 +99,34 @@ async fn answer(
 }
 
 type Requests = Pin<Box<dyn Stream<Item = AppendEntriesRequest<Config>> + Send>>;
-type Answers = Pin<Box<dyn Stream<Item = pb::AppendResponse> + Send>>;
+type Responses = Pin<Box<dyn Stream<Item = pb::AppendResponse> + Send>>;
 
 /// The flags of an append that openraft's request type does not carry.
 #[derive(Clone, Copy, Default)]
 struct AppendFlags {
-    is_unanswered: bool,
-    is_cut_off: bool,
+    skip_response: bool,
+    has_lost_quorum: bool,
 }
 
 /// Passes appends to Raft and sends the responses. Responses that are ready at the same time share
 /// a write.
-async fn appends(
+async fn serve_appends(
     core: Arc<Core>,
     raft: Raft,
     connection: Connection,
-    caller: Other,
+    caller: RemotePeer,
 ) -> Result<(), IoError> {
     let (read, write) = tokio::io::split(connection);
-    let messages = FramedRead::new(read, Messages::<pb::AppendRequest>::new(caller.clone()));
-    let answers = FramedWrite::new(write, Messages::<pb::AppendRequest>::new(caller));
+    let messages = FramedRead::new(read, MessageCodec::<pb::AppendRequest>::new(caller.clone()));
+    let responses = FramedWrite::new(write, MessageCodec::<pb::AppendRequest>::new(caller));
     let flags = Arc::new(Mutex::new(VecDeque::new()));
-    let saying = flags.clone();
+    let queued_flags = flags.clone();
     let network = core.network.clone();
     let read = move |message: Result<pb::AppendRequest, IoError>| {
         let message = message.ok().filter(|message| !network.is_foreign(message.cluster))?;
-        saying.lock().push_back(AppendFlags {
-            is_unanswered: message.unanswered,
-            is_cut_off: message.cut_off,
+        queued_flags.lock().push_back(AppendFlags {
+            skip_response: message.unanswered,
+            has_lost_quorum: message.cut_off,
         });
         to_append(message).ok()
     };
@@ -132,29 +137,31 @@ async fn appends(
         .take_while(|message| future::ready(message.is_some()))
         .filter_map(future::ready);
     let requests: Requests = Box::pin(requests);
-    let acknowledged = if fault::makes(InjectedBug::EarlyAcknowledgement) {
+    let acknowledged = if fault::is_injected(InjectedBug::EarlyAcknowledgement) {
         acknowledge_at_once(raft, requests)
     } else {
-        in_order(core, &raft, requests, flags)
+        acknowledge_in_order(core, &raft, requests, flags)
     };
-    acknowledged.map(Ok).forward(answers).await
+    acknowledged.map(Ok).forward(responses).await
 }
 
 /// Yields responses in request order, until an append is rejected or the peer disconnects.
-fn in_order(
+fn acknowledge_in_order(
     core: Arc<Core>,
     raft: &Raft,
     requests: Requests,
     flags: Arc<Mutex<VecDeque<AppendFlags>>>,
-) -> Answers {
-    let answers = raft.stream_append(requests).filter_map(move |answer| {
-        fail_points::reach(FailPoint::BeforeFollowerSend);
+) -> Responses {
+    let responses = raft.stream_append(requests).filter_map(move |response| {
+        fail_points::evaluate(FailPoint::BeforeFollowerSend);
         let flags = flags.lock().pop_front().unwrap_or_default();
-        if !flags.is_cut_off && matches!(answer, Ok(Ok(_) | Err(AppendError::Conflict { .. }))) {
-            core.heard.note();
+        if !flags.has_lost_quorum
+            && matches!(response, Ok(Ok(_) | Err(AppendError::Conflict { .. })))
+        {
+            core.heard.record();
         }
-        future::ready(match answer {
-            Ok(Ok(_)) if flags.is_unanswered => None,
+        future::ready(match response {
+            Ok(Ok(_)) if flags.skip_response => None,
             Ok(Ok(log_id)) => Some(pb::AppendResponse {
                 result: Success as i32,
                 log_id: log_id.as_ref().map(wire::log_id),
@@ -174,11 +181,11 @@ fn in_order(
             Err(_) => None,
         })
     });
-    Box::pin(answers)
+    Box::pin(responses)
 }
 
 /// Injected bug: the follower acknowledges entries before writing them.
-fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
+fn acknowledge_at_once(raft: Raft, requests: Requests) -> Responses {
     Box::pin(requests.map(move |request| {
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let raft = raft.clone();
@@ -193,44 +200,46 @@ fn acknowledge_at_once(raft: Raft, requests: Requests) -> Answers {
 
 /// Serves unary requests sequentially. On the leader, also records that `caller` can reach the
 /// leader.
-pub(super) async fn questions(
+pub(super) async fn serve_unary(
     core: &Core,
-    mut line: Line<pb::Question>,
+    mut connection: FramedConnection<pb::Question>,
     caller: Option<u64>,
 ) -> Result<(), IoError> {
-    while let Some(request) = line.next().await.transpose()? {
+    while let Some(request) = connection.next().await.transpose()? {
         if let Some(caller) =
-            caller.filter(|caller| core.leads() && core.network.counters(*caller).is_some())
+            caller.filter(|caller| core.is_leader() && core.network.counters(*caller).is_some())
         {
-            core.callers.note(caller, Instant::now());
+            core.callers.record(caller, Instant::now());
         }
-        let answer = match request.question {
-            Some(request) => reply(core, request)
+        let response = match request.question {
+            Some(request) => handle_request(core, request)
                 .await
                 .unwrap_or_else(|error| Answer::Refusal(error.to_string())),
             None => return Err(ErrorKind::InvalidData.into()),
         };
-        line.send(pb::Answer { answer: Some(answer) }).await?;
+        connection.send(pb::Answer { answer: Some(response) }).await?;
     }
     Ok(())
 }
 
-async fn reply(core: &Core, query: Question) -> Result<Answer, Error> {
-    match query {
+async fn handle_request(core: &Core, question: Question) -> Result<Answer, Error> {
+    match question {
         Question::Propose(request) => {
             let leader = LeaderId { term: request.term, node_id: request.leader };
-            let accepted = core.propose_here(leader, request.batch).await?;
+            let accepted = core.propose_locally(leader, request.batch).await?;
             Ok(Answer::Propose(pb::ProposeResponse { accepted }))
         }
         Question::ReadIndex(request) if core.state.is_removed(request.member) => {
             Err(Error::MemberRemoved)
         }
         Question::ReadIndex(request) => {
-            let vouched = match wire::to_vote(request.vote.as_ref()) {
-                Ok(vote) => crate::service::read_index::vouched(core, request.member, vote).await,
+            let confirmed = match wire::to_vote(request.vote.as_ref()) {
+                Ok(vote) => {
+                    crate::service::read_index::confirm_with_vote(core, request.member, vote).await
+                }
                 Err(_) => None,
             };
-            let index = match vouched {
+            let index = match confirmed {
                 Some(index) => index,
                 None => core.confirm_as_leader().await?,
             };

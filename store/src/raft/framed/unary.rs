@@ -10,15 +10,19 @@ use parking_lot::Mutex;
 pub use pb::answer::Answer;
 pub use pb::question::Question;
 
-use super::{Line, Purpose, dial, is_open};
+use super::{FramedConnection, Purpose, dial, is_open};
 use crate::raft::network::Network;
+
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{ConnectionPool as Idle, RequestError as Unanswered, send as ask};
 
 /// Maximum number of idle connections per peer, enough for the usual number of concurrent requests.
 const IDLE_MAX: usize = 4;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Unanswered {
+pub enum RequestError {
     /// The connection could not be opened, so the request was not sent.
     #[error("the peer cannot be reached: {0}")]
     Unasked(IoError),
@@ -31,67 +35,65 @@ pub enum Unanswered {
 }
 
 /// A connection and the URL that was dialed.
-type Open = (String, Line<pb::Answer>);
+type PooledConnection = (String, FramedConnection<pb::Answer>);
 
 /// A pool of idle connections, by peer.
 #[derive(Clone, Default)]
-pub struct Idle(Arc<Mutex<BTreeMap<u64, Vec<Open>>>>);
+pub struct ConnectionPool(Arc<Mutex<BTreeMap<u64, Vec<PooledConnection>>>>);
 
-impl Idle {
+impl ConnectionPool {
     /// Takes a connection to `url` that still appears open.
-    fn take(&self, member: u64, url: &str) -> Option<Line<pb::Answer>> {
+    fn take(&self, member: u64, url: &str) -> Option<FramedConnection<pb::Answer>> {
         loop {
-            let (leads_to, mut line) = self.0.lock().get_mut(&member)?.pop()?;
-            if leads_to == url && is_open(&mut line) {
-                return Some(line);
+            let (dialed_url, mut connection) = self.0.lock().get_mut(&member)?.pop()?;
+            if dialed_url == url && is_open(&mut connection) {
+                return Some(connection);
             }
         }
     }
 
-    fn keep(&self, member: u64, url: &str, line: Line<pb::Answer>) {
-        let mut all = self.0.lock();
-        let idle = all.entry(member).or_default();
+    fn put(&self, member: u64, url: &str, connection: FramedConnection<pb::Answer>) {
+        let mut pool = self.0.lock();
+        let idle = pool.entry(member).or_default();
         if idle.len() < IDLE_MAX {
-            idle.push((url.to_owned(), line));
+            idle.push((url.to_owned(), connection));
         }
     }
 }
 
 /// Sends a request to a peer over a pooled or new connection.
-pub async fn ask(
+pub async fn send(
     network: &Network,
-    idle: &Idle,
+    pool: &ConnectionPool,
     member: u64,
     url: &str,
-    question: Question,
-) -> Result<Answer, Unanswered> {
-    let mut line = match idle.take(member, url) {
-        Some(line) => line,
-        None => {
-            dial(network, member, url, Purpose::Questions).await.map_err(Unanswered::Unasked)?
-        }
+    request: Question,
+) -> Result<Answer, RequestError> {
+    let mut connection = match pool.take(member, url) {
+        Some(connection) => connection,
+        None => dial(network, member, url, Purpose::Unary).await.map_err(RequestError::Unasked)?,
     };
-    let answer = on(&mut line, question).await;
-    if !matches!(answer, Err(Unanswered::Lost(_))) {
-        idle.keep(member, url, line);
+    let response = send_on(&mut connection, request).await;
+    if !matches!(response, Err(RequestError::Lost(_))) {
+        pool.put(member, url, connection);
     }
-    answer
+    response
 }
 
 /// Sends a request on an open connection. After a `Lost` error, the connection must not be reused.
-pub(super) async fn on(
-    line: &mut Line<pb::Answer>,
+pub(super) async fn send_on(
+    connection: &mut FramedConnection<pb::Answer>,
     request: Question,
-) -> Result<Answer, Unanswered> {
-    line.send(pb::Question { question: Some(request) }).await.map_err(Unanswered::Lost)?;
-    let answer = match line.next().await {
-        Some(answer) => answer.map_err(Unanswered::Lost)?.answer,
-        None => return Err(Unanswered::Lost(ErrorKind::UnexpectedEof.into())),
+) -> Result<Answer, RequestError> {
+    connection.send(pb::Question { question: Some(request) }).await.map_err(RequestError::Lost)?;
+    let response = match connection.next().await {
+        Some(response) => response.map_err(RequestError::Lost)?.answer,
+        None => return Err(RequestError::Lost(ErrorKind::UnexpectedEof.into())),
     };
-    match answer {
-        Some(Answer::Refusal(why)) => Err(Unanswered::Refused(why)),
-        Some(answer) => Ok(answer),
-        None => Err(Unanswered::Refused(
+    match response {
+        Some(Answer::Refusal(message)) => Err(RequestError::Refused(message)),
+        Some(response) => Ok(response),
+        None => Err(RequestError::Refused(
             "the peer runs another version and does not support this request".to_owned(),
         )),
     }

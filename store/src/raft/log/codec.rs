@@ -10,7 +10,7 @@ use crate::raft::wire;
 /// The record format version.
 const VERSION: u8 = 1;
 /// Size of the header: version and checksum.
-const HEAD: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// Key of the vote.
 pub const VOTE_KEY: &[u8] = b"vote";
@@ -45,24 +45,24 @@ pub fn entry_index(key: &[u8]) -> Option<u64> {
 /// Encodes an entry.
 #[must_use]
 pub fn entry(entry: &Entry) -> Vec<u8> {
-    seal(&entry_key(entry.log_id.index), &wire::entry(entry))
+    encode_record(&entry_key(entry.log_id.index), &wire::entry(entry))
 }
 
 /// Encodes a vote.
 #[must_use]
 pub fn vote(vote: &Vote) -> Vec<u8> {
-    seal(VOTE_KEY, &wire::vote(vote))
+    encode_record(VOTE_KEY, &wire::vote(vote))
 }
 
 /// Encodes a log ID to be stored under `key`.
 #[must_use]
 pub fn log_id(key: &[u8], id: &LogId) -> Vec<u8> {
-    seal(key, &wire::log_id(id))
+    encode_record(key, &wire::log_id(id))
 }
 
 /// Verifies and decodes an entry.
 pub fn to_entry(key: &[u8], record: &[u8]) -> Result<Entry, Damaged> {
-    let entry: pb::Entry = open(key, record)?;
+    let entry: pb::Entry = decode_record(key, record)?;
     let index = entry.id.as_ref().map(|id| id.index);
     if index.map(entry_key).as_ref().map(<[u8; 9]>::as_slice) != Some(key) {
         return Err(damaged(key, "it contains a different entry"));
@@ -72,34 +72,34 @@ pub fn to_entry(key: &[u8], record: &[u8]) -> Result<Entry, Damaged> {
 
 /// Verifies and decodes a vote.
 pub fn to_vote(record: &[u8]) -> Result<Vote, Damaged> {
-    let vote: pb::Vote = open(VOTE_KEY, record)?;
+    let vote: pb::Vote = decode_record(VOTE_KEY, record)?;
     wire::to_vote(Some(&vote)).map_err(|_| damaged(VOTE_KEY, "its message is malformed"))
 }
 
 /// Verifies and decodes a log ID.
 pub fn to_log_id(key: &[u8], record: &[u8]) -> Result<LogId, Damaged> {
-    Ok(wire::to_log_id(&open::<pb::LogId>(key, record)?))
+    Ok(wire::to_log_id(&decode_record::<pb::LogId>(key, record)?))
 }
 
-fn seal(key: &[u8], message: &impl Message) -> Vec<u8> {
-    let mut record = Vec::with_capacity(HEAD + message.encoded_len());
+fn encode_record(key: &[u8], message: &impl Message) -> Vec<u8> {
+    let mut record = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
     record.extend_from_slice(&[VERSION, 0, 0, 0, 0]);
     // A vector grows as needed, so encoding into it cannot fail.
     let _ = message.encode(&mut record);
-    let sum = checksum(key, &record[HEAD..]);
-    record[1..HEAD].copy_from_slice(&sum.to_le_bytes());
+    let crc = checksum(key, &record[HEADER_BYTES..]);
+    record[1..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     record
 }
 
-fn open<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Damaged> {
-    let Some((head, message)) = record.split_at_checked(HEAD) else {
+fn decode_record<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Damaged> {
+    let Some((header, message)) = record.split_at_checked(HEADER_BYTES) else {
         return Err(damaged(key, "it is too short"));
     };
-    if head[0] != VERSION {
+    if header[0] != VERSION {
         return Err(damaged(key, "its version is unknown"));
     }
-    if head[1..] != checksum(key, message).to_le_bytes()
-        && !fault::makes(InjectedBug::BelievesRecords)
+    if header[1..] != checksum(key, message).to_le_bytes()
+        && !fault::is_injected(InjectedBug::BelievesRecords)
     {
         return Err(damaged(key, "its checksum does not match"));
     }

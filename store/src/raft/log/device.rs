@@ -5,6 +5,10 @@ use std::io::Error as IoError;
 
 use async_trait::async_trait;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::StoredState as Held;
+
 /// One record in the log's total order of writes. Payloads are checksummed and opaque to the
 /// device.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,7 +27,7 @@ pub enum Record {
 
 /// The log state stored on a device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredState {
     /// The latest vote record.
     pub vote: Option<Vec<u8>>,
     /// The last entry known to be committed.
@@ -43,5 +47,5 @@ pub trait Device: Send + Sync + 'static {
     /// Reads the entries in `start..end`.
     fn read(&self, start: u64, end: u64) -> Result<Vec<(u64, Vec<u8>)>, IoError>;
     /// Reads the vote, the committed and purged positions, and the last entry.
-    fn held(&self) -> Result<Held, IoError>;
+    fn held(&self) -> Result<StoredState, IoError>;
 }

@@ -18,15 +18,15 @@ use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
 
 use super::codec::Damaged;
-use super::device::{Device, Held, Record};
-use super::frame::{self, Found, Frame, Part};
-use super::index::{Index, Located};
-use super::spare::{Blank, Spare, UNFINISHED};
+use super::device::{Device, Record, StoredState};
+use super::frame::{self, Frame, Item, ParseResult};
+use super::index::{Index, SegmentLocation};
+use super::preallocation::{Preallocated, Preallocator, UNFINISHED};
 use crate::limits::LOG_FIRST_SEGMENT_BYTES;
 use crate::metrics::Metrics;
 
 /// A file whose presence in the log directory indicates the legacy log format.
-const OLDER: &str = "CURRENT";
+const LEGACY_MARKER: &str = "CURRENT";
 const LOCK: &str = "LOCK";
 
 /// Why the log cannot be used.
@@ -63,7 +63,7 @@ pub enum OpenError {
 }
 
 /// The segment that is written to.
-struct Newest {
+struct ActiveSegment {
     file: Arc<File>,
     sequence: u64,
     end: usize,
@@ -71,82 +71,85 @@ struct Newest {
 }
 
 /// The state that is shared with readers.
-struct Seen {
+struct ReadState {
     index: Index,
     files: BTreeMap<u64, Arc<File>>,
 }
 
 /// A log device backed by segment files.
-pub struct Files {
+pub struct SegmentFiles {
     directory: PathBuf,
-    newest: Mutex<Newest>,
-    spare: Mutex<Spare>,
-    seen: Mutex<Seen>,
+    active: Mutex<ActiveSegment>,
+    preallocator: Mutex<Preallocator>,
+    read_state: Mutex<ReadState>,
     metrics: Arc<Metrics>,
     _lock: Flock<File>,
 }
 
-impl Files {
+impl SegmentFiles {
     /// Opens or creates the segments. A torn last write is truncated; any other corruption is an
     /// error.
-    pub fn open(folder: &Path, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
-        if folder.join(OLDER).exists() {
-            return Err(OpenError::Older(folder.to_owned()));
+    pub fn open(directory: &Path, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
+        if directory.join(LEGACY_MARKER).exists() {
+            return Err(OpenError::Older(directory.to_owned()));
         }
-        let lock =
-            OpenOptions::new().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(directory.join(LOCK))?;
         let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock)
-            .map_err(|_| OpenError::InUse(folder.to_owned()))?;
-        match fs::remove_file(folder.join(UNFINISHED)) {
+            .map_err(|_| OpenError::InUse(directory.to_owned()))?;
+        match fs::remove_file(directory.join(UNFINISHED)) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
-        let sequences = sequences(folder)?;
+        let sequences = sequences(directory)?;
         let Some(oldest) = sequences.first().copied() else {
             let index = Index::new(1);
-            let blank =
-                Blank::reserve(folder, LOG_FIRST_SEGMENT_BYTES)?.fill(&AtomicBool::new(false))?;
-            let newest = create(folder, blank, 1, 0, &index)?;
-            return Ok(Self::of(folder, newest, (index, BTreeMap::new()), metrics, lock));
+            let preallocated = Preallocated::reserve(directory, LOG_FIRST_SEGMENT_BYTES)?
+                .fill(&AtomicBool::new(false))?;
+            let active = create(directory, preallocated, 1, 0, &index)?;
+            return Ok(Self::new(directory, active, (index, BTreeMap::new()), metrics, lock));
         };
         let mut index = Index::new(oldest);
         let mut files = BTreeMap::new();
-        let mut newest = None;
+        let mut active = None;
         for (sequence, is_last) in
             sequences.iter().map(|sequence| (*sequence, Some(sequence) == sequences.last()))
         {
-            let before = newest.take().map(|before: Newest| {
+            let previous_end = active.take().map(|previous: ActiveSegment| {
                 index.next_segment();
-                files.insert(before.sequence, before.file);
-                (before.sequence, before.end)
+                files.insert(previous.sequence, previous.file);
+                previous.end
             });
-            newest = Some(read_segment(folder, sequence, before, is_last, &mut index)?);
+            active = Some(read_segment(directory, sequence, previous_end, is_last, &mut index)?);
         }
-        let newest = newest.ok_or_else(|| IoError::other("a segment disappeared"))?;
+        let active = active.ok_or_else(|| IoError::other("a segment disappeared"))?;
         // A crash may have left the last write or a segment's directory entry unsynced, and both
         // are treated as durable from here on.
-        newest.file.sync_data()?;
-        sync_folder(folder)?;
-        let files = Self::of(folder, newest, (index, files), metrics, lock);
-        files.remove_useless()?;
+        active.file.sync_data()?;
+        sync_directory(directory)?;
+        let files = Self::new(directory, active, (index, files), metrics, lock);
+        files.remove_obsolete()?;
         Ok(files)
     }
 
-    fn of(
+    fn new(
         directory: &Path,
-        newest: Newest,
+        active: ActiveSegment,
         (index, mut files): (Index, BTreeMap<u64, Arc<File>>),
         metrics: Arc<Metrics>,
         lock: Flock<File>,
     ) -> Self {
-        files.insert(newest.sequence, newest.file.clone());
-        let seen = Mutex::new(Seen { index, files });
-        let spare = Mutex::new(Spare::new(directory));
+        files.insert(active.sequence, active.file.clone());
+        let read_state = Mutex::new(ReadState { index, files });
+        let preallocator = Mutex::new(Preallocator::new(directory));
         Self {
             directory: directory.to_owned(),
-            newest: Mutex::new(newest),
-            spare,
-            seen,
+            active: Mutex::new(active),
+            preallocator,
+            read_state,
             metrics,
             _lock: lock,
         }
@@ -155,95 +158,96 @@ impl Files {
     /// Writes and syncs one frame. Called only by the log writer; readers do not wait for the
     /// write.
     fn append(&self, records: &[Record]) -> Result<(), IoError> {
-        let newest = &mut *self.newest.lock();
-        let bytes = records.iter().map(bytes_of).sum::<usize>();
-        if newest.end + frame::bytes_of(bytes) > newest.capacity {
-            self.rotate(newest, bytes)?;
+        let active = &mut *self.active.lock();
+        let bytes = records.iter().map(record_bytes).sum::<usize>();
+        if active.end + frame::max_frame_bytes(bytes) > active.capacity {
+            self.rotate(active, bytes)?;
         }
-        let mut frame = Frame::new(offset32(newest.end), bytes);
+        let mut frame = Frame::new(offset32(active.end), bytes);
         records.iter().for_each(|record| frame.add(record));
-        let (written, places) = frame.seal(newest.sequence);
-        let begin = Instant::now();
-        newest.file.write_all_at(&written, newest.end as u64)?;
-        let handed_over = Instant::now();
-        newest.file.sync_data()?;
-        self.metrics.wal_write.observe(handed_over - begin);
-        self.metrics.wal_fsync.observe(handed_over.elapsed());
-        newest.end += written.len();
-        if newest.end > newest.capacity / 2 {
-            self.spare.lock().prepare();
+        let (written, locations) = frame.seal(active.sequence);
+        let started_at = Instant::now();
+        active.file.write_all_at(&written, active.end as u64)?;
+        let written_at = Instant::now();
+        active.file.sync_data()?;
+        self.metrics.wal_write.observe(written_at - started_at);
+        self.metrics.wal_fsync.observe(written_at.elapsed());
+        active.end += written.len();
+        if active.end > active.capacity / 2 {
+            self.preallocator.lock().prepare();
         }
-        let mut places = places.into_iter();
-        let seen = &mut *self.seen.lock();
+        let mut locations = locations.into_iter();
+        let read_state = &mut *self.read_state.lock();
         for record in records {
             match record {
                 Record::Entry(..) => {
-                    let fits = places.next().and_then(|place| seen.index.entry(place));
-                    fits.ok_or_else(|| IoError::other("log entries are not contiguous"))?;
+                    let indexed =
+                        locations.next().and_then(|location| read_state.index.add_entry(location));
+                    indexed.ok_or_else(|| IoError::other("log entries are not contiguous"))?;
                 }
-                other => seen.index.record(other.clone()),
+                other => read_state.index.apply_record(other.clone()),
             }
         }
         Ok(())
     }
 
     /// Switches to a new segment with capacity for at least `bytes`.
-    fn rotate(&self, newest: &mut Newest, bytes: usize) -> Result<(), IoError> {
-        let blank = self.spare.lock().take(frame::bytes_of(bytes) * 2)?;
+    fn rotate(&self, active: &mut ActiveSegment, bytes: usize) -> Result<(), IoError> {
+        let preallocated = self.preallocator.lock().take(frame::max_frame_bytes(bytes) * 2)?;
         let next = create(
             &self.directory,
-            blank,
-            newest.sequence + 1,
-            offset32(newest.end),
-            &self.seen.lock().index,
+            preallocated,
+            active.sequence + 1,
+            offset32(active.end),
+            &self.read_state.lock().index,
         )?;
-        let seen = &mut *self.seen.lock();
-        seen.index.next_segment();
-        seen.files.insert(next.sequence, next.file.clone());
-        *newest = next;
+        let read_state = &mut *self.read_state.lock();
+        read_state.index.next_segment();
+        read_state.files.insert(next.sequence, next.file.clone());
+        *active = next;
         Ok(())
     }
 
     /// Deletes segments without live entries, oldest first, so that the sequence never has a gap.
-    fn remove_useless(&self) -> Result<(), IoError> {
+    fn remove_obsolete(&self) -> Result<(), IoError> {
         let dropped = {
-            let seen = &mut *self.seen.lock();
-            let dropped = seen.index.drop_useless();
-            dropped.iter().for_each(|sequence| drop(seen.files.remove(sequence)));
+            let read_state = &mut *self.read_state.lock();
+            let dropped = read_state.index.drop_obsolete();
+            dropped.iter().for_each(|sequence| drop(read_state.files.remove(sequence)));
             dropped
         };
         for sequence in dropped {
             fs::remove_file(path(&self.directory, sequence))?;
-            sync_folder(&self.directory)?;
+            sync_directory(&self.directory)?;
         }
         Ok(())
     }
 
     fn fetch(
         &self,
-        find: impl FnOnce(&Index) -> Vec<Located>,
+        find: impl FnOnce(&Index) -> Vec<SegmentLocation>,
     ) -> Result<Vec<(u64, Vec<u8>)>, IoError> {
         let located: Vec<_> = {
-            let seen = self.seen.lock();
-            let file = |(segment, place)| (seen.files.get(&segment).cloned(), place);
-            find(&seen.index).into_iter().map(file).collect()
+            let read_state = self.read_state.lock();
+            let file = |(segment, location)| (read_state.files.get(&segment).cloned(), location);
+            find(&read_state.index).into_iter().map(file).collect()
         };
-        let read = |(file, place): (Option<Arc<File>>, frame::Place)| {
+        let read = |(file, location): (Option<Arc<File>>, frame::EntryLocation)| {
             let file = file.ok_or_else(|| IoError::other("a log segment is missing"))?;
-            let mut record = vec![0; place.length as usize];
-            file.read_exact_at(&mut record, u64::from(place.offset))?;
-            Ok((place.index, record))
+            let mut record = vec![0; location.length as usize];
+            file.read_exact_at(&mut record, u64::from(location.offset))?;
+            Ok((location.index, record))
         };
         located.into_iter().map(read).collect()
     }
 }
 
 #[async_trait]
-impl Device for Files {
+impl Device for SegmentFiles {
     async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
         self.append(&records)?;
         if records.iter().any(|record| matches!(record, Record::Purged(..))) {
-            self.remove_useless()
+            self.remove_obsolete()
         } else {
             Ok(())
         }
@@ -253,10 +257,10 @@ impl Device for Files {
         self.fetch(|index| index.range(start, end))
     }
 
-    fn held(&self) -> Result<Held, IoError> {
+    fn held(&self) -> Result<StoredState, IoError> {
         let last = self.fetch(|index| index.last().into_iter().collect())?.pop();
-        let index = &self.seen.lock().index;
-        Ok(Held {
+        let index = &self.read_state.lock().index;
+        Ok(StoredState {
             vote: index.vote.clone(),
             committed: index.committed.clone(),
             purged: index.purged.clone(),
@@ -265,7 +269,7 @@ impl Device for Files {
     }
 }
 
-fn bytes_of(record: &Record) -> usize {
+fn record_bytes(record: &Record) -> usize {
     match record {
         Record::Entry(_, bytes)
         | Record::Vote(bytes)
@@ -283,73 +287,73 @@ fn path(directory: &Path, sequence: u64) -> PathBuf {
     directory.join(format!("{sequence:020}.log"))
 }
 
-fn sync_folder(directory: &Path) -> Result<(), IoError> {
+fn sync_directory(directory: &Path) -> Result<(), IoError> {
     File::open(directory)?.sync_all()
 }
 
 /// The segments' sequence numbers in ascending order. Fails if there is a gap.
 pub(super) fn sequences(directory: &Path) -> Result<Vec<u64>, OpenError> {
-    let mut found = Vec::new();
+    let mut sequences = Vec::new();
     for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
-        found.extend(
+        sequences.extend(
             name.to_str()
                 .and_then(|name| name.strip_suffix(".log"))
                 .and_then(|name| name.parse::<u64>().ok()),
         );
     }
-    found.sort_unstable();
-    for pair in found.windows(2) {
+    sequences.sort_unstable();
+    for pair in sequences.windows(2) {
         if pair[1] != pair[0] + 1 {
             let file = path(directory, pair[0] + 1);
             return Err(OpenError::Segment { file, offset: 0, reason: "the file is missing" });
         }
     }
-    Ok(found)
+    Ok(sequences)
 }
 
 /// Turns a preallocated file into a segment. The file is renamed only after its first frame is
 /// durable.
 fn create(
     directory: &Path,
-    blank: Blank,
+    preallocated: Preallocated,
     sequence: u64,
     previous_end: u32,
     index: &Index,
-) -> Result<Newest, IoError> {
-    let Blank { file, capacity } = blank;
+) -> Result<ActiveSegment, IoError> {
+    let Preallocated { file, capacity } = preallocated;
     let mut frame = Frame::new(0, 0);
-    frame.begin(previous_end);
-    index.positions().iter().for_each(|record| frame.add(record));
+    frame.add_segment_header(previous_end);
+    index.header_records().iter().for_each(|record| frame.add(record));
     let (written, _) = frame.seal(sequence);
     file.write_all_at(&written, 0)?;
     file.sync_all()?;
     fs::rename(directory.join(UNFINISHED), path(directory, sequence))?;
-    sync_folder(directory)?;
-    Ok(Newest { file: Arc::new(file), sequence, end: written.len(), capacity })
+    sync_directory(directory)?;
+    Ok(ActiveSegment { file: Arc::new(file), sequence, end: written.len(), capacity })
 }
 
-/// Reads a segment into the index. `before` is the previous segment's sequence number and end
-/// offset.
+/// Reads a segment into the index. `previous_end` is the previous segment's end offset.
 fn read_segment(
     directory: &Path,
     sequence: u64,
-    before: Option<(u64, usize)>,
+    previous_end: Option<usize>,
     is_last: bool,
     index: &mut Index,
-) -> Result<Newest, OpenError> {
+) -> Result<ActiveSegment, OpenError> {
     let file_path = path(directory, sequence);
     let bytes = fs::read(&file_path)?;
     let damaged = |offset, reason| OpenError::Segment { file: file_path.clone(), offset, reason };
     let mut offset = 0;
-    let cut = loop {
+    let is_torn = loop {
         match frame::parse_at(&bytes, offset, sequence) {
-            Found::Frame(parts, next) => {
+            ParseResult::Frame(items, next) => {
                 if offset == 0 {
-                    check_begin(&parts, before).map_err(|reason| damaged(0, reason))?;
+                    check_header(&items, previous_end)
+                        .map_err(|error| damaged(0, error.reason()))?;
                 }
-                for part in parts {
-                    index.part(part).ok_or_else(|| {
+                for item in items {
+                    index.add_item(item).ok_or_else(|| {
                         damaged(offset, "there is a gap before one of its entries")
                     })?;
                 }
@@ -357,22 +361,22 @@ fn read_segment(
             }
             // A segment is renamed only after its first frame is durable, so that frame cannot be
             // torn.
-            Found::Nothing | Found::Incomplete if offset == 0 => {
+            ParseResult::Unwritten | ParseResult::Torn if offset == 0 => {
                 return Err(damaged(0, "its beginning is missing"));
             }
-            Found::Nothing => break false,
-            Found::Incomplete if is_last => break true,
-            Found::Incomplete => {
+            ParseResult::Unwritten => break false,
+            ParseResult::Torn if is_last => break true,
+            ParseResult::Torn => {
                 return Err(damaged(
                     offset,
                     "a write is incomplete, and more was written after it",
                 ));
             }
-            Found::Damaged(reason) => return Err(damaged(offset, reason)),
+            ParseResult::Damaged(reason) => return Err(damaged(offset, reason)),
         }
     };
     let file = OpenOptions::new().read(true).write(true).open(&file_path)?;
-    if cut {
+    if is_torn {
         tracing::warn!(
             file = %file_path.display(),
             offset,
@@ -380,18 +384,34 @@ fn read_segment(
         );
         file.write_all_at(&vec![0; bytes.len().saturating_sub(offset)], offset as u64)?;
     }
-    Ok(Newest { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
+    Ok(ActiveSegment { file: Arc::new(file), sequence, end: offset, capacity: bytes.len() })
+}
+
+/// Why a segment's first frame is invalid.
+#[derive(Clone, Copy)]
+enum HeaderError {
+    Missing,
+    PreviousSegmentTruncated,
+}
+
+impl HeaderError {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::Missing => "it does not start with a segment header",
+            Self::PreviousSegmentTruncated => {
+                "writes at the end of the previous segment are missing"
+            }
+        }
+    }
 }
 
 /// Compares the previous segment's end with the offset in this segment's header, to detect writes
 /// missing from the end of the previous segment.
-fn check_begin(parts: &[Part], before: Option<(u64, usize)>) -> Result<(), &'static str> {
-    match (parts.first(), before) {
-        (Some(Part::Begin(_)), None) => Ok(()),
-        (Some(Part::Begin(end)), Some((_, found))) if *end as usize == found => Ok(()),
-        (Some(Part::Begin(_)), Some(_)) => {
-            Err("writes at the end of the previous segment are missing")
-        }
-        _ => Err("it does not start with a segment header"),
+fn check_header(items: &[Item], previous_end: Option<usize>) -> Result<(), HeaderError> {
+    match (items.first(), previous_end) {
+        (Some(Item::SegmentHeader(_)), None) => Ok(()),
+        (Some(Item::SegmentHeader(recorded)), Some(end)) if *recorded as usize == end => Ok(()),
+        (Some(Item::SegmentHeader(_)), Some(_)) => Err(HeaderError::PreviousSegmentTruncated),
+        _ => Err(HeaderError::Missing),
     }
 }

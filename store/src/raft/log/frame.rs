@@ -12,15 +12,15 @@ use super::device::Record;
 
 /// Alignment of frames. It divides the sector size, so that no header spans two sectors.
 pub const ALIGNMENT: usize = 16;
-const HEAD: usize = 16;
-const MARK: [u8; 4] = *b"Klog";
-const END: u8 = 0xff;
+const HEADER_BYTES: usize = 16;
+const MAGIC: [u8; 4] = *b"Klog";
+const END_MARKER: u8 = 0xff;
 /// The unit that a disk writes atomically.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 /// The format version, stored in the first frame of each segment.
 const VERSION: u8 = 1;
 
-const BEGIN: u8 = 0;
+const SEGMENT_HEADER: u8 = 0;
 const ENTRY: u8 = 1;
 const VOTE: u8 = 2;
 const COMMITTED: u8 = 3;
@@ -29,7 +29,7 @@ const PURGED: u8 = 5;
 
 /// The location of an entry's record within its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct EntryLocation {
     /// Index of the entry.
     pub index: u64,
     /// Byte offset from the start of the segment.
@@ -40,24 +40,24 @@ pub struct Place {
 
 /// A decoded item of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum Item {
     /// The segment header, with the previous segment's end offset.
-    Begin(u32),
+    SegmentHeader(u32),
     /// The location of an entry.
-    Entry(Place),
+    Entry(EntryLocation),
     /// Any record other than an entry.
     Record(Record),
 }
 
 /// The result of parsing a segment at an offset.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ParseResult {
     /// A valid frame and the offset of the next one.
-    Frame(Vec<Part>, usize),
+    Frame(Vec<Item>, usize),
     /// The rest of the segment is unwritten.
-    Nothing,
+    Unwritten,
     /// A torn last write.
-    Incomplete,
+    Torn,
     /// Corrupt data, with a description.
     Damaged(&'static str),
 }
@@ -65,7 +65,7 @@ pub enum Found {
 /// A frame under construction.
 pub struct Frame {
     bytes: Vec<u8>,
-    places: Vec<Place>,
+    locations: Vec<EntryLocation>,
     offset: u32,
 }
 
@@ -73,14 +73,14 @@ impl Frame {
     /// Creates an empty frame to be written at `offset`.
     #[must_use]
     pub fn new(offset: u32, capacity: usize) -> Self {
-        let mut bytes = Vec::with_capacity(HEAD + capacity + ALIGNMENT);
-        bytes.resize(HEAD, 0);
-        Self { bytes, places: Vec::new(), offset }
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + capacity + ALIGNMENT);
+        bytes.resize(HEADER_BYTES, 0);
+        Self { bytes, locations: Vec::new(), offset }
     }
 
     /// Adds the segment header.
-    pub fn begin(&mut self, previous_end: u32) {
-        self.bytes.extend([BEGIN, VERSION]);
+    pub fn add_segment_header(&mut self, previous_end: u32) {
+        self.bytes.extend([SEGMENT_HEADER, VERSION]);
         self.bytes.extend(previous_end.to_le_bytes());
     }
 
@@ -90,17 +90,17 @@ impl Frame {
             Record::Entry(index, entry) => {
                 self.bytes.push(ENTRY);
                 self.bytes.extend(index.to_le_bytes());
-                let length = self.sized(entry);
+                let length = self.add_length_prefixed(entry);
                 let offset = self.offset + length32(self.bytes.len()) - length;
-                self.places.push(Place { index: *index, offset, length });
+                self.locations.push(EntryLocation { index: *index, offset, length });
             }
             Record::Vote(vote) => {
                 self.bytes.push(VOTE);
-                self.sized(vote);
+                self.add_length_prefixed(vote);
             }
             Record::Committed(position) => {
                 self.bytes.push(COMMITTED);
-                self.sized(position);
+                self.add_length_prefixed(position);
             }
             Record::Truncated(from) => {
                 self.bytes.push(TRUNCATED);
@@ -109,12 +109,12 @@ impl Frame {
             Record::Purged(upto, position) => {
                 self.bytes.push(PURGED);
                 self.bytes.extend(upto.to_le_bytes());
-                self.sized(position);
+                self.add_length_prefixed(position);
             }
         }
     }
 
-    fn sized(&mut self, bytes: &[u8]) -> u32 {
+    fn add_length_prefixed(&mut self, bytes: &[u8]) -> u32 {
         let length = length32(bytes.len());
         self.bytes.extend(length.to_le_bytes());
         self.bytes.extend_from_slice(bytes);
@@ -124,25 +124,25 @@ impl Frame {
     /// Finishes the frame for segment `sequence`. Returns its bytes and the locations of its
     /// entries.
     #[must_use]
-    pub fn seal(mut self, sequence: u64) -> (Vec<u8>, Vec<Place>) {
-        let (head, body) = self.bytes.split_at_mut(HEAD);
+    pub fn seal(mut self, sequence: u64) -> (Vec<u8>, Vec<EntryLocation>) {
+        let (header, body) = self.bytes.split_at_mut(HEADER_BYTES);
         let length = length32(body.len()).to_le_bytes();
-        let sum = crc32fast::hash(body).to_le_bytes();
-        head[..4].copy_from_slice(&length);
-        head[4..8].copy_from_slice(&sum);
-        let sum = head_sum(&head[..8], sequence, self.offset).to_le_bytes();
-        head[8..12].copy_from_slice(&sum);
-        head[12..].copy_from_slice(&MARK);
-        self.bytes.push(END);
+        let checksum = crc32fast::hash(body).to_le_bytes();
+        header[..4].copy_from_slice(&length);
+        header[4..8].copy_from_slice(&checksum);
+        let checksum = header_checksum(&header[..8], sequence, self.offset).to_le_bytes();
+        header[8..12].copy_from_slice(&checksum);
+        header[12..].copy_from_slice(&MAGIC);
+        self.bytes.push(END_MARKER);
         self.bytes.resize(self.bytes.len().next_multiple_of(ALIGNMENT), 0);
-        (self.bytes, self.places)
+        (self.bytes, self.locations)
     }
 }
 
 /// An upper bound on the size of a frame with a body of `body` bytes.
 #[must_use]
-pub const fn bytes_of(body: usize) -> usize {
-    HEAD + body + 1 + ALIGNMENT
+pub const fn max_frame_bytes(body: usize) -> usize {
+    HEADER_BYTES + body + 1 + ALIGNMENT
 }
 
 /// Converts a length or offset to `u32`. It always fits, because segments are far smaller than 4
@@ -151,7 +151,7 @@ fn length32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn head_sum(start: &[u8], sequence: u64, offset: u32) -> u32 {
+fn header_checksum(start: &[u8], sequence: u64, offset: u32) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(start);
     hasher.update(&sequence.to_le_bytes());
@@ -160,72 +160,73 @@ fn head_sum(start: &[u8], sequence: u64, offset: u32) -> u32 {
 }
 
 /// The body's length and checksum, if there is a valid header at `offset`.
-fn head(segment: &[u8], offset: usize, sequence: u64) -> Option<(usize, u32)> {
-    let head = segment.get(offset..offset + HEAD)?;
-    let number = |at: usize| head[at..].first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
-    let is_whole =
-        head[12..] == MARK && number(8)? == head_sum(&head[..8], sequence, length32(offset));
-    is_whole.then_some((usize::try_from(number(0)?).ok()?, number(4)?))
+fn parse_header(segment: &[u8], offset: usize, sequence: u64) -> Option<(usize, u32)> {
+    let header = segment.get(offset..offset + HEADER_BYTES)?;
+    let read_u32 =
+        |at: usize| header[at..].first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));
+    let is_valid = header[12..] == MAGIC
+        && read_u32(8)? == header_checksum(&header[..8], sequence, length32(offset));
+    is_valid.then_some((usize::try_from(read_u32(0)?).ok()?, read_u32(4)?))
 }
 
 /// The body of the frame at `offset`, if the frame is valid.
-fn body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
-    let (length, sum) = head(segment, offset, sequence)?;
-    let body = segment.get(offset + HEAD..offset + HEAD + length)?;
-    let end = *segment.get(offset + HEAD + length)?;
-    (end == END && crc32fast::hash(body) == sum).then_some(body)
+fn parse_body(segment: &[u8], offset: usize, sequence: u64) -> Option<&[u8]> {
+    let (length, checksum) = parse_header(segment, offset, sequence)?;
+    let body = segment.get(offset + HEADER_BYTES..offset + HEADER_BYTES + length)?;
+    let end = *segment.get(offset + HEADER_BYTES + length)?;
+    (end == END_MARKER && crc32fast::hash(body) == checksum).then_some(body)
 }
 
 /// Parses the frame at `offset`, distinguishing unwritten space, a torn write and corruption.
 #[must_use]
-pub fn parse_at(segment: &[u8], offset: usize, sequence: u64) -> Found {
-    if let Some(body) = body(segment, offset, sequence) {
-        let next = (offset + HEAD + body.len() + 1).next_multiple_of(ALIGNMENT);
-        return parts(body, offset + HEAD)
-            .map_or(Found::Damaged("a part of it is malformed"), |parts| {
-                Found::Frame(parts, next)
+pub fn parse_at(segment: &[u8], offset: usize, sequence: u64) -> ParseResult {
+    if let Some(body) = parse_body(segment, offset, sequence) {
+        let next = (offset + HEADER_BYTES + body.len() + 1).next_multiple_of(ALIGNMENT);
+        return parse_items(body, offset + HEADER_BYTES)
+            .map_or(ParseResult::Damaged("a part of it is malformed"), |items| {
+                ParseResult::Frame(items, next)
             });
     }
     let rest = segment.get(offset..).unwrap_or_default();
     if is_zero(rest) {
-        return Found::Nothing;
+        return ParseResult::Unwritten;
     }
-    let followed = (offset + ALIGNMENT..segment.len())
+    let has_later_frame = (offset + ALIGNMENT..segment.len())
         .step_by(ALIGNMENT)
-        .any(|later| body(segment, later, sequence).is_some());
-    if followed {
-        return Found::Damaged("its checksum does not match, and more was written after it");
+        .any(|later| parse_body(segment, later, sequence).is_some());
+    if has_later_frame {
+        return ParseResult::Damaged("its checksum does not match, and more was written after it");
     }
     if is_torn(segment, offset, sequence) {
-        Found::Incomplete
+        ParseResult::Torn
     } else {
-        Found::Damaged("its checksum does not match")
+        ParseResult::Damaged("its checksum does not match")
     }
 }
 
 /// Whether an invalid last frame is torn, meaning that part of it never reached the disk.
 fn is_torn(segment: &[u8], offset: usize, sequence: u64) -> bool {
     let rest = &segment[offset..];
-    match head(segment, offset, sequence) {
+    match parse_header(segment, offset, sequence) {
         Some((length, _)) => {
-            let end = HEAD + length;
+            let end = HEADER_BYTES + length;
             rest.get(end).is_none_or(|byte| *byte == 0)
                 || has_zero_sector(segment, offset, offset + end)
         }
         // The header's sector was not written, or the write ended within the header.
         None => {
-            is_zero(&rest[..HEAD.min(rest.len())])
-                || rest.len() < HEAD
-                || (rest[12..HEAD] != MARK && is_zero(&rest[HEAD..]))
+            is_zero(&rest[..HEADER_BYTES.min(rest.len())])
+                || rest.len() < HEADER_BYTES
+                || (rest[12..HEADER_BYTES] != MAGIC && is_zero(&rest[HEADER_BYTES..]))
         }
     }
 }
 
 fn has_zero_sector(segment: &[u8], from: usize, to: usize) -> bool {
-    let first = from / SECTOR * SECTOR;
+    let first = from / SECTOR_BYTES * SECTOR_BYTES;
     (first..to)
-        .step_by(SECTOR)
-        .any(|sector| is_zero(&segment[sector.max(from)..(sector + SECTOR).min(to)]))
+        .step_by(SECTOR_BYTES)
+        .any(|sector| is_zero(&segment[sector.max(from)..(sector + SECTOR_BYTES).min(to)]))
 }
 
 fn is_zero(bytes: &[u8]) -> bool {
@@ -233,55 +234,57 @@ fn is_zero(bytes: &[u8]) -> bool {
 }
 
 /// Decodes a frame body that starts at offset `base` of its segment.
-fn parts(body: &[u8], base: usize) -> Option<Vec<Part>> {
-    let mut parts = Vec::new();
-    let mut rest = Rest { bytes: body, taken: base };
-    while let [kind] = *rest.take(1).unwrap_or_default() {
-        parts.push(match kind {
-            BEGIN if *rest.take(1)? == [VERSION] => {
-                Part::Begin(u32::from_le_bytes(*rest.take(4)?.first_chunk()?))
+fn parse_items(body: &[u8], base: usize) -> Option<Vec<Item>> {
+    let mut items = Vec::new();
+    let mut cursor = Cursor { bytes: body, offset: base };
+    while let [kind] = *cursor.take(1).unwrap_or_default() {
+        items.push(match kind {
+            SEGMENT_HEADER if *cursor.take(1)? == [VERSION] => {
+                Item::SegmentHeader(u32::from_le_bytes(*cursor.take(4)?.first_chunk()?))
             }
             ENTRY => {
-                let index = rest.number()?;
-                let length = rest.length()?;
-                let offset = length32(rest.taken);
-                rest.take(length)?;
-                Part::Entry(Place { index, offset, length: length32(length) })
+                let index = cursor.read_u64()?;
+                let length = cursor.read_length()?;
+                let offset = length32(cursor.offset);
+                cursor.take(length)?;
+                Item::Entry(EntryLocation { index, offset, length: length32(length) })
             }
-            VOTE => Part::Record(Record::Vote(rest.sized()?)),
-            COMMITTED => Part::Record(Record::Committed(rest.sized()?)),
-            TRUNCATED => Part::Record(Record::Truncated(rest.number()?)),
-            PURGED => Part::Record(Record::Purged(rest.number()?, rest.sized()?)),
+            VOTE => Item::Record(Record::Vote(cursor.read_length_prefixed()?)),
+            COMMITTED => Item::Record(Record::Committed(cursor.read_length_prefixed()?)),
+            TRUNCATED => Item::Record(Record::Truncated(cursor.read_u64()?)),
+            PURGED => {
+                Item::Record(Record::Purged(cursor.read_u64()?, cursor.read_length_prefixed()?))
+            }
             _ => return None,
         });
     }
-    Some(parts)
+    Some(items)
 }
 
 /// A cursor over the unread part of a frame body.
-struct Rest<'a> {
+struct Cursor<'a> {
     bytes: &'a [u8],
-    taken: usize,
+    offset: usize,
 }
 
-impl<'a> Rest<'a> {
+impl<'a> Cursor<'a> {
     fn take(&mut self, count: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.bytes.split_at_checked(count)?;
+        let (bytes, rest) = self.bytes.split_at_checked(count)?;
         self.bytes = rest;
-        self.taken += count;
-        Some(taken)
+        self.offset += count;
+        Some(bytes)
     }
 
-    fn number(&mut self) -> Option<u64> {
+    fn read_u64(&mut self) -> Option<u64> {
         self.take(8)?.first_chunk().map(|bytes| u64::from_le_bytes(*bytes))
     }
 
-    fn length(&mut self) -> Option<usize> {
+    fn read_length(&mut self) -> Option<usize> {
         usize::try_from(u32::from_le_bytes(*self.take(4)?.first_chunk()?)).ok()
     }
 
-    fn sized(&mut self) -> Option<Vec<u8>> {
-        let length = self.length()?;
+    fn read_length_prefixed(&mut self) -> Option<Vec<u8>> {
+        let length = self.read_length()?;
         self.take(length).map(<[u8]>::to_vec)
     }
 }
@@ -309,13 +312,13 @@ mod tests {
             ],
         ];
         let mut bytes = Vec::new();
-        let begins = writes.map(|records| {
-            let begin = bytes.len();
-            bytes.extend(frame(begin, &records));
-            begin
+        let offsets = writes.map(|records| {
+            let start = bytes.len();
+            bytes.extend(frame(start, &records));
+            start
         });
         bytes.resize(4096, 0);
-        (bytes, begins)
+        (bytes, offsets)
     }
 
     #[test]
@@ -326,55 +329,57 @@ mod tests {
             Record::Truncated(9),
             Record::Purged(3, b"p".to_vec()),
         ];
-        let mut whole = Frame::new(0, 0);
-        whole.begin(4711);
-        records.iter().for_each(|record| whole.add(record));
-        whole.add(&Record::Entry(8, b"entry".to_vec()));
-        let (bytes, places) = whole.seal(SEQUENCE);
-        let Found::Frame(parts, next) = parse_at(&bytes, 0, SEQUENCE) else { panic!("no frame") };
-        let expected = [Part::Begin(4711)]
+        let mut complete = Frame::new(0, 0);
+        complete.add_segment_header(4711);
+        records.iter().for_each(|record| complete.add(record));
+        complete.add(&Record::Entry(8, b"entry".to_vec()));
+        let (bytes, locations) = complete.seal(SEQUENCE);
+        let ParseResult::Frame(items, next) = parse_at(&bytes, 0, SEQUENCE) else {
+            panic!("no frame")
+        };
+        let expected = [Item::SegmentHeader(4711)]
             .into_iter()
-            .chain(records.map(Part::Record))
-            .chain([Part::Entry(places[0])]);
-        assert_eq!(parts, expected.collect::<Vec<_>>());
+            .chain(records.map(Item::Record))
+            .chain([Item::Entry(locations[0])]);
+        assert_eq!(items, expected.collect::<Vec<_>>());
         assert_eq!(next, bytes.len());
-        let from = places[0].offset as usize;
-        let length = places[0].length as usize;
+        let from = locations[0].offset as usize;
+        let length = locations[0].length as usize;
         assert_eq!(&bytes[from..from + length], b"entry");
         assert_eq!(
             parse_at(&bytes, 0, SEQUENCE + 1),
-            Found::Damaged("its checksum does not match"),
+            ParseResult::Damaged("its checksum does not match"),
             "a frame from another segment is rejected"
         );
     }
 
     #[test]
     fn last_write_truncated_at_any_byte_is_incomplete() {
-        let (whole, [_, _, last]) = segment();
-        let end = whole.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let (complete, [_, _, last]) = segment();
+        let end = complete.iter().rposition(|byte| *byte != 0).unwrap_or(0);
         for cut in last + 1..=end {
-            let mut bytes = whole.clone();
+            let mut bytes = complete.clone();
             bytes[cut..].fill(0);
             assert_eq!(
                 parse_at(&bytes, last, SEQUENCE),
-                Found::Incomplete,
+                ParseResult::Torn,
                 "cut at {cut} of {end}"
             );
         }
-        let mut bytes = whole;
+        let mut bytes = complete;
         bytes[last..].fill(0);
-        assert_eq!(parse_at(&bytes, last, SEQUENCE), Found::Nothing);
+        assert_eq!(parse_at(&bytes, last, SEQUENCE), ParseResult::Unwritten);
     }
 
     #[test]
     fn last_write_with_a_missing_sector_is_incomplete() {
-        let (whole, [_, _, last]) = segment();
-        for sector in (0..4).map(|number| number * SECTOR) {
-            let mut bytes = whole.clone();
-            bytes[sector.max(last)..sector + SECTOR].fill(0);
+        let (complete, [_, _, last]) = segment();
+        for sector in (0..4).map(|read_u32| read_u32 * SECTOR_BYTES) {
+            let mut bytes = complete.clone();
+            bytes[sector.max(last)..sector + SECTOR_BYTES].fill(0);
             assert_eq!(
                 parse_at(&bytes, last, SEQUENCE),
-                Found::Incomplete,
+                ParseResult::Torn,
                 "missing sector at offset {sector}"
             );
         }
@@ -382,19 +387,19 @@ mod tests {
 
     #[test]
     fn any_flipped_bit_is_reported_as_corruption() {
-        let (whole, begins) = segment();
-        for (number, begin) in begins.into_iter().enumerate() {
-            let end = begins.get(number + 1).copied().unwrap_or(whole.len());
-            let Found::Frame(..) = parse_at(&whole, begin, SEQUENCE) else {
-                panic!("no frame at {begin}")
+        let (complete, offsets) = segment();
+        for (read_u32, start) in offsets.into_iter().enumerate() {
+            let end = offsets.get(read_u32 + 1).copied().unwrap_or(complete.len());
+            let ParseResult::Frame(..) = parse_at(&complete, start, SEQUENCE) else {
+                panic!("no frame at {start}")
             };
-            let used = whole[begin..end].iter().rposition(|byte| *byte != 0).unwrap_or(0);
+            let used = complete[start..end].iter().rposition(|byte| *byte != 0).unwrap_or(0);
             for bit in 0..(used + 1) * 8 {
-                let mut bytes = whole.clone();
-                bytes[begin + bit / 8] ^= 1 << (bit % 8);
+                let mut bytes = complete.clone();
+                bytes[start + bit / 8] ^= 1 << (bit % 8);
                 assert!(
-                    matches!(parse_at(&bytes, begin, SEQUENCE), Found::Damaged(_)),
-                    "bit {bit} of write {number}"
+                    matches!(parse_at(&bytes, start, SEQUENCE), ParseResult::Damaged(_)),
+                    "bit {bit} of write {read_u32}"
                 );
             }
         }

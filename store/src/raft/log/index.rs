@@ -5,18 +5,25 @@
 use std::collections::VecDeque;
 
 use super::device::Record;
-use super::frame::{Part, Place};
+use super::frame::{EntryLocation, Item};
 
 /// The untruncated entries of one segment: the first index, and each entry's offset and length.
 #[derive(Debug, Default)]
-struct Run {
+struct SegmentEntries {
     first: u64,
-    places: Vec<(u32, u32)>,
+    locations: Vec<Extent>,
 }
 
-impl Run {
+/// The bytes of one record within its segment.
+#[derive(Debug)]
+struct Extent {
+    offset: u32,
+    length: u32,
+}
+
+impl SegmentEntries {
     fn next(&self) -> u64 {
-        self.first + self.places.len() as u64
+        self.first + self.locations.len() as u64
     }
 }
 
@@ -24,7 +31,7 @@ impl Run {
 /// records.
 #[derive(Debug, Default)]
 pub struct Index {
-    runs: VecDeque<Run>,
+    segments: VecDeque<SegmentEntries>,
     /// Number of the oldest segment.
     oldest: u64,
     purged_upto: Option<u64>,
@@ -37,27 +44,27 @@ pub struct Index {
 }
 
 /// A segment's sequence number and an entry's location in it.
-pub type Located = (u64, Place);
+pub type SegmentLocation = (u64, EntryLocation);
 
 impl Index {
     /// Creates an empty index whose first segment is `oldest`.
     #[must_use]
     pub fn new(oldest: u64) -> Self {
-        Self { runs: VecDeque::from([Run::default()]), oldest, ..Self::default() }
+        Self { segments: VecDeque::from([SegmentEntries::default()]), oldest, ..Self::default() }
     }
 
     /// Starts a new segment, to which subsequent entries belong.
     pub fn next_segment(&mut self) {
-        self.runs.push_back(Run::default());
+        self.segments.push_back(SegmentEntries::default());
     }
 
     /// Indexes a frame item of the newest segment. `None` if it would leave a gap.
-    pub fn part(&mut self, part: Part) -> Option<()> {
-        match part {
-            Part::Begin(_) => Some(()),
-            Part::Entry(place) => self.entry(place),
-            Part::Record(record) => {
-                self.record(record);
+    pub fn add_item(&mut self, item: Item) -> Option<()> {
+        match item {
+            Item::SegmentHeader(_) => Some(()),
+            Item::Entry(location) => self.add_entry(location),
+            Item::Record(record) => {
+                self.apply_record(record);
                 Some(())
             }
         }
@@ -65,24 +72,24 @@ impl Index {
 
     /// Indexes an entry of the newest segment, discarding existing entries with the same or a
     /// higher index. Returns `None` if the entry would leave a gap.
-    pub fn entry(&mut self, place: Place) -> Option<()> {
+    pub fn add_entry(&mut self, location: EntryLocation) -> Option<()> {
         let next = self.next();
-        if next.is_some_and(|next| place.index < next) {
-            self.truncate(place.index);
+        if next.is_some_and(|next| location.index < next) {
+            self.truncate(location.index);
         }
-        if self.next().is_some_and(|next| place.index > next) {
+        if self.next().is_some_and(|next| location.index > next) {
             return None;
         }
-        let run = self.runs.back_mut()?;
-        if run.places.is_empty() {
-            run.first = place.index;
+        let entries = self.segments.back_mut()?;
+        if entries.locations.is_empty() {
+            entries.first = location.index;
         }
-        run.places.push((place.offset, place.length));
+        entries.locations.push(Extent { offset: location.offset, length: location.length });
         Some(())
     }
 
     /// Applies a record other than an entry.
-    pub fn record(&mut self, record: Record) {
+    pub fn apply_record(&mut self, record: Record) {
         match record {
             Record::Entry(..) => {}
             Record::Vote(vote) => self.vote = Some(vote),
@@ -92,7 +99,7 @@ impl Index {
                 self.purged = Some(position);
                 self.purged_upto = Some(upto);
                 if self.next().is_some_and(|next| next <= upto + 1) {
-                    self.runs.iter_mut().for_each(|run| run.places.clear());
+                    self.segments.iter_mut().for_each(|entries| entries.locations.clear());
                 }
             }
         }
@@ -100,7 +107,7 @@ impl Index {
 
     /// The latest vote, purged and committed records, for the first frame of a new segment.
     #[must_use]
-    pub fn positions(&self) -> Vec<Record> {
+    pub fn header_records(&self) -> Vec<Record> {
         let vote = self.vote.clone().map(Record::Vote);
         let purged = self
             .purged_upto
@@ -112,57 +119,64 @@ impl Index {
 
     /// The index after the last entry; `None` if there are no entries.
     fn next(&self) -> Option<u64> {
-        self.runs.iter().rev().find(|run| !run.places.is_empty()).map(Run::next)
+        self.segments
+            .iter()
+            .rev()
+            .find(|entries| !entries.locations.is_empty())
+            .map(SegmentEntries::next)
     }
 
     fn truncate(&mut self, from: u64) {
-        for run in self.runs.iter_mut().rev().filter(|run| !run.places.is_empty()) {
-            if run.next() <= from {
+        for entries in
+            self.segments.iter_mut().rev().filter(|entries| !entries.locations.is_empty())
+        {
+            if entries.next() <= from {
                 return;
             }
-            let kept = usize::try_from(from.saturating_sub(run.first)).unwrap_or(usize::MAX);
-            run.places.truncate(kept);
+            let kept = usize::try_from(from.saturating_sub(entries.first)).unwrap_or(usize::MAX);
+            entries.locations.truncate(kept);
         }
     }
 
     /// The last entry.
     #[must_use]
-    pub fn last(&self) -> Option<Located> {
+    pub fn last(&self) -> Option<SegmentLocation> {
         let next = self.next()?;
         self.range(next - 1, next).into_iter().next()
     }
 
     /// Locates the entries in `start..end`.
     #[must_use]
-    pub fn range(&self, start: u64, end: u64) -> Vec<Located> {
+    pub fn range(&self, start: u64, end: u64) -> Vec<SegmentLocation> {
         let start = start.max(self.purged_upto.map_or(0, |upto| upto + 1));
-        let mut found = Vec::new();
-        for (segment, run) in (self.oldest..).zip(&self.runs) {
-            let from = start.max(run.first);
-            let to = end.min(run.next());
+        let mut located = Vec::new();
+        for (segment, entries) in (self.oldest..).zip(&self.segments) {
+            let from = start.max(entries.first);
+            let to = end.min(entries.next());
             for index in from..to.max(from) {
-                let Some((offset, length)) =
-                    usize::try_from(index - run.first).ok().and_then(|at| run.places.get(at))
+                let Some(Extent { offset, length }) = usize::try_from(index - entries.first)
+                    .ok()
+                    .and_then(|position| entries.locations.get(position))
                 else {
                     break;
                 };
-                found.push((segment, Place { index, offset: *offset, length: *length }));
+                located.push((segment, EntryLocation { index, offset: *offset, length: *length }));
             }
         }
-        found
+        located
     }
 
     /// Drops the leading segments that have no live entries, but never the newest. Returns their
     /// sequence numbers.
-    pub fn drop_useless(&mut self) -> Vec<u64> {
+    pub fn drop_obsolete(&mut self) -> Vec<u64> {
         let upto = self.purged_upto;
         let mut dropped = Vec::new();
-        while self.runs.len() > 1
-            && self.runs.front().is_some_and(|run| {
-                run.places.is_empty() || upto.is_some_and(|upto| run.next() <= upto + 1)
+        while self.segments.len() > 1
+            && self.segments.front().is_some_and(|entries| {
+                entries.locations.is_empty() || upto.is_some_and(|upto| entries.next() <= upto + 1)
             })
         {
-            self.runs.pop_front();
+            self.segments.pop_front();
             dropped.push(self.oldest);
             self.oldest += 1;
         }
@@ -175,62 +189,66 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn place(index: u64) -> Place {
-        Place { index, offset: u32::try_from(index).unwrap() * 10, length: 5 }
+    fn location(index: u64) -> EntryLocation {
+        EntryLocation { index, offset: u32::try_from(index).unwrap() * 10, length: 5 }
     }
 
     /// Segments 3, 4 and 5 with the entries 10 to 13, 14 to 16 and 17.
     fn index() -> Index {
         let mut index = Index::new(3);
-        (10..14).for_each(|entry| index.entry(place(entry)).unwrap());
+        (10..14).for_each(|entry| index.add_entry(location(entry)).unwrap());
         index.next_segment();
-        (14..17).for_each(|entry| index.entry(place(entry)).unwrap());
+        (14..17).for_each(|entry| index.add_entry(location(entry)).unwrap());
         index.next_segment();
-        index.entry(place(17)).unwrap();
+        index.add_entry(location(17)).unwrap();
         index
     }
 
-    fn found(index: &Index, start: u64, end: u64) -> Vec<(u64, u64)> {
-        index.range(start, end).into_iter().map(|(segment, place)| (segment, place.index)).collect()
+    fn locate(index: &Index, start: u64, end: u64) -> Vec<(u64, u64)> {
+        index
+            .range(start, end)
+            .into_iter()
+            .map(|(segment, location)| (segment, location.index))
+            .collect()
     }
 
     #[test]
     fn entries_are_found_in_their_segments() {
         let index = index();
-        assert_eq!(found(&index, 12, 15), [(3, 12), (3, 13), (4, 14)]);
-        assert_eq!(found(&index, 16, u64::MAX), [(4, 16), (5, 17)]);
-        assert_eq!(index.last(), Some((5, place(17))));
-        assert!(found(&index, 18, 30).is_empty() && found(&index, 0, 10).is_empty());
+        assert_eq!(locate(&index, 12, 15), [(3, 12), (3, 13), (4, 14)]);
+        assert_eq!(locate(&index, 16, u64::MAX), [(4, 16), (5, 17)]);
+        assert_eq!(index.last(), Some((5, location(17))));
+        assert!(locate(&index, 18, 30).is_empty() && locate(&index, 0, 10).is_empty());
     }
 
     #[test]
     fn truncated_entries_are_removed_and_can_be_rewritten() {
         let mut index = index();
-        index.record(Record::Truncated(13));
-        assert_eq!(index.last(), Some((3, place(12))));
-        index.entry(place(13)).unwrap();
-        assert_eq!(found(&index, 12, 20), [(3, 12), (5, 13)]);
-        index.entry(place(12)).unwrap();
+        index.apply_record(Record::Truncated(13));
+        assert_eq!(index.last(), Some((3, location(12))));
+        index.add_entry(location(13)).unwrap();
+        assert_eq!(locate(&index, 12, 20), [(3, 12), (5, 13)]);
+        index.add_entry(location(12)).unwrap();
         assert_eq!(
-            found(&index, 11, 20),
+            locate(&index, 11, 20),
             [(3, 11), (5, 12)],
             "rewriting an entry discards all later entries"
         );
-        assert_eq!(index.entry(place(14)), None, "13 is missing");
+        assert_eq!(index.add_entry(location(14)), None, "13 is missing");
     }
 
     #[test]
     fn fully_purged_segments_are_dropped() {
         let mut index = index();
-        index.record(Record::Purged(15, b"p".to_vec()));
-        assert_eq!(index.drop_useless(), [3]);
-        assert_eq!(found(&index, 0, 20), [(4, 16), (5, 17)]);
-        index.record(Record::Purged(16, b"p".to_vec()));
-        assert_eq!(index.drop_useless(), [4]);
-        assert_eq!(index.drop_useless(), [0; 0], "the newest segment is kept");
-        index.record(Record::Purged(40, b"p".to_vec()));
+        index.apply_record(Record::Purged(15, b"p".to_vec()));
+        assert_eq!(index.drop_obsolete(), [3]);
+        assert_eq!(locate(&index, 0, 20), [(4, 16), (5, 17)]);
+        index.apply_record(Record::Purged(16, b"p".to_vec()));
+        assert_eq!(index.drop_obsolete(), [4]);
+        assert_eq!(index.drop_obsolete(), [0; 0], "the newest segment is kept");
+        index.apply_record(Record::Purged(40, b"p".to_vec()));
         assert_eq!(index.last(), None);
-        index.entry(place(41)).unwrap();
-        assert_eq!(found(&index, 0, 50), [(5, 41)], "the index restarts after a snapshot");
+        index.add_entry(location(41)).unwrap();
+        assert_eq!(locate(&index, 0, 50), [(5, 41)], "the index restarts after a snapshot");
     }
 }

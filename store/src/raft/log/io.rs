@@ -18,14 +18,14 @@ use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
 
 /// The completion to signal once a write is durable.
-pub enum Done {
+pub enum Completion {
     /// An openraft callback.
     Flushed(IOFlushed<Config>),
     /// A channel to a waiting caller.
     Signal(oneshot::Sender<Result<(), IoError>>),
 }
 
-impl Done {
+impl Completion {
     fn report(self, result: Result<(), IoError>) {
         match self {
             Self::Flushed(callback) => callback.io_completed(result),
@@ -38,20 +38,20 @@ impl Done {
 /// One write, in the order of the log.
 pub enum Command {
     /// Appends entries. Includes the log's truncation count at the time they were queued.
-    Append(Vec<Entry>, u64, Done),
+    Append(Vec<Entry>, u64, Completion),
     /// Saves an encoded vote.
-    Vote(Vec<u8>, Done),
+    Vote(Vec<u8>, Completion),
     /// Removes all entries from an index on.
-    Truncate(u64, Done),
+    Truncate(u64, Completion),
     /// Removes all entries up to an index and saves the purged log ID. Completion is not reported.
     Purge(u64, Vec<u8>),
 }
 
 impl Command {
     /// The command's memory use while it is queued, in bytes.
-    fn weight(&self) -> usize {
+    fn memory_bytes(&self) -> usize {
         let entries = if let Self::Append(entries, ..) = self {
-            entries.iter().map(weight).sum::<usize>()
+            entries.iter().map(memory_bytes).sum::<usize>()
         } else {
             0
         };
@@ -60,34 +60,35 @@ impl Command {
 }
 
 /// A command and the queue capacity that it holds until it is written.
-type Waiting = (Command, OwnedSemaphorePermit);
+type QueuedCommand = (Command, OwnedSemaphorePermit);
 
 /// A handle to the log writer, which stops when the last handle is dropped.
 pub struct Writer {
-    commands: mpsc::Sender<Waiting>,
+    commands: mpsc::Sender<QueuedCommand>,
     /// Bytes that may still be queued.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 impl Writer {
     /// Spawns the writer.
     pub fn start(
         device: Arc<dyn Device>,
-        memory: Arc<Mutex<Memory>>,
+        memory: Arc<Mutex<MemoryState>>,
         metrics: Arc<Metrics>,
     ) -> Result<Self, IoError> {
         let (commands, receiver) = mpsc::channel(LOG_COMMANDS_MAX);
-        crate::blocking::apart("kontiki-log", run(device, memory, metrics, receiver))?;
-        Ok(Self { commands, room: Arc::new(Semaphore::new(LOG_WAITING_BYTES_MAX)) })
+        crate::blocking::spawn_thread("kontiki-log", run(device, memory, metrics, receiver))?;
+        Ok(Self { commands, capacity: Arc::new(Semaphore::new(LOG_WAITING_BYTES_MAX)) })
     }
 
     /// Queues a write.
     pub async fn send(&self, command: Command) -> Result<(), IoError> {
-        let bytes =
-            u32::try_from(command.weight().min(LOG_WAITING_BYTES_MAX)).map_err(IoError::other)?;
-        let room = self.room.clone().acquire_many_owned(bytes).await.map_err(IoError::other)?;
+        let bytes = u32::try_from(command.memory_bytes().min(LOG_WAITING_BYTES_MAX))
+            .map_err(IoError::other)?;
+        let permit =
+            self.capacity.clone().acquire_many_owned(bytes).await.map_err(IoError::other)?;
         self.commands
-            .send((command, room))
+            .send((command, permit))
             .await
             .map_err(|_| IoError::other("the log writer has stopped"))
     }
@@ -95,23 +96,23 @@ impl Writer {
 
 async fn run(
     device: Arc<dyn Device>,
-    memory: Arc<Mutex<Memory>>,
+    memory: Arc<Mutex<MemoryState>>,
     metrics: Arc<Metrics>,
-    mut commands: mpsc::Receiver<Waiting>,
+    mut commands: mpsc::Receiver<QueuedCommand>,
 ) {
-    while let Some((first, mut room)) = commands.recv().await {
+    while let Some((first, mut permit)) = commands.recv().await {
         let mut group = Group::default();
         group.add(first);
         while group.bytes < crate::limits::LOG_GROUP_BYTES_MAX
-            && let Ok((next, more)) = commands.try_recv()
+            && let Ok((next, next_permit)) = commands.try_recv()
         {
             group.add(next);
-            room.merge(more);
+            permit.merge(next_permit);
         }
         group.records.extend(memory.lock().committed_record(group.last));
         metrics.wal_bytes.inc_by(group.bytes as u64);
         let result = device.write(std::mem::take(&mut group.records)).await;
-        fail_points::reach(FailPoint::AfterSave);
+        fail_points::evaluate(FailPoint::AfterSave);
         if let Err(error) = &result {
             tracing::error!(%error, "cannot write the log; this member stops");
             // Fail the queued commands too. If the failed write was a purge, no caller would
@@ -120,11 +121,11 @@ async fn run(
             while let Some((next, _)) = commands.recv().await {
                 group.add(next);
             }
-        } else if let Some((last, cuts)) = group.last {
-            memory.lock().written(last, cuts);
+        } else if let Some(LastAppended { index, truncations }) = group.last {
+            memory.lock().mark_written(index, truncations);
         }
-        for done in group.done {
-            done.report(
+        for completion in group.completions {
+            completion.report(
                 result.as_ref().copied().map_err(|error| IoError::other(error.to_string())),
             );
         }
@@ -141,34 +142,41 @@ async fn run(
     }
 }
 
+/// The last entry of a write, and the log's truncation count when the entry was queued.
+#[derive(Clone, Copy)]
+struct LastAppended {
+    index: u64,
+    truncations: u64,
+}
+
 /// Commands that share a write.
 #[derive(Default)]
 struct Group {
     records: Vec<Record>,
-    done: Vec<Done>,
+    completions: Vec<Completion>,
     bytes: usize,
-    last: Option<(u64, u64)>,
+    last: Option<LastAppended>,
 }
 
 impl Group {
     fn add(&mut self, command: Command) {
         match command {
-            Command::Append(entries, cuts, done) => {
+            Command::Append(entries, truncations, completion) => {
                 for entry in entries {
                     let record = codec::entry(&entry);
                     self.bytes += record.len();
                     self.records.push(Record::Entry(entry.log_id.index, record));
-                    self.last = Some((entry.log_id.index, cuts));
+                    self.last = Some(LastAppended { index: entry.log_id.index, truncations });
                 }
-                self.done.push(done);
+                self.completions.push(completion);
             }
-            Command::Vote(record, done) => {
+            Command::Vote(record, completion) => {
                 self.records.push(Record::Vote(record));
-                self.done.push(done);
+                self.completions.push(completion);
             }
-            Command::Truncate(from, done) => {
+            Command::Truncate(from, completion) => {
                 self.records.push(Record::Truncated(from));
-                self.done.push(done);
+                self.completions.push(completion);
             }
             Command::Purge(upto, record) => self.records.push(Record::Purged(upto, record)),
         }
@@ -176,7 +184,7 @@ impl Group {
 }
 
 /// The in-memory log state and a cache of the newest entries.
-pub struct Memory {
+pub struct MemoryState {
     pub(super) vote: Option<Vote>,
     pub(super) committed: Option<LogId>,
     /// Whether `committed` is newer than the position on disk.
@@ -190,48 +198,48 @@ pub struct Memory {
     unwritten: u64,
     /// Number of truncations so far, used to ignore completions of writes that were queued before
     /// the latest truncation.
-    cuts: u64,
+    truncations: u64,
 }
 
-impl Memory {
+impl MemoryState {
     /// Reads the state from disk.
     pub fn load(device: &dyn Device) -> Result<Self, OpenError> {
-        let held = device.held()?;
+        let stored = device.held()?;
         let position = |key: &[u8], record: Option<Vec<u8>>| {
             record.map(|record| codec::to_log_id(key, &record)).transpose()
         };
-        let purged = position(codec::PURGED_KEY, held.purged)?;
-        let last = held
+        let purged = position(codec::PURGED_KEY, stored.purged)?;
+        let last = stored
             .last
             .map(|(index, record)| codec::to_entry(&codec::entry_key(index), &record))
             .transpose()?;
         let last = last.map(|entry| entry.log_id).or(purged);
         Ok(Self {
-            vote: held.vote.map(|record| codec::to_vote(&record)).transpose()?,
-            committed: position(codec::COMMITTED_KEY, held.committed)?,
+            vote: stored.vote.map(|record| codec::to_vote(&record)).transpose()?,
+            committed: position(codec::COMMITTED_KEY, stored.committed)?,
             committed_unsaved: false,
             purged,
             last,
             tail: VecDeque::new(),
             bytes: 0,
             unwritten: last.map_or(0, |last| last.index + 1),
-            cuts: 0,
+            truncations: 0,
         })
     }
 
     /// Appends entries and returns the current truncation count.
     pub fn append(&mut self, entries: &[Entry]) -> u64 {
         let Some(first) = entries.first() else {
-            return self.cuts;
+            return self.truncations;
         };
-        self.cut(first.log_id.index);
+        self.truncate_tail(first.log_id.index);
         for entry in entries {
-            self.bytes += weight(entry);
+            self.bytes += memory_bytes(entry);
             self.tail.push_back(entry.clone());
             self.last = Some(entry.log_id);
         }
         self.evict();
-        self.cuts
+        self.truncations
     }
 
     /// Updates the committed position, which a later write saves.
@@ -243,10 +251,10 @@ impl Memory {
     /// Returns a record for the committed position if it is unsaved, to include in a write that
     /// ends with entry `last`. Returns `None` if the committed entry would not be on disk after
     /// that write.
-    fn committed_record(&mut self, last: Option<(u64, u64)>) -> Option<Record> {
+    fn committed_record(&mut self, last: Option<LastAppended>) -> Option<Record> {
         let committed = self.committed.filter(|_| self.committed_unsaved)?;
-        let there = last.map_or(self.unwritten, |(last, _)| self.unwritten.max(last + 1));
-        if committed.index >= there {
+        let durable_end = last.map_or(self.unwritten, |last| self.unwritten.max(last.index + 1));
+        if committed.index >= durable_end {
             return None;
         }
         self.committed_unsaved = false;
@@ -255,8 +263,8 @@ impl Memory {
 
     /// Marks the entries up to `last` as durable, unless the log was truncated after they were
     /// queued.
-    pub fn written(&mut self, last: u64, cuts: u64) {
-        if cuts == self.cuts {
+    pub fn mark_written(&mut self, last: u64, truncations: u64) {
+        if truncations == self.truncations {
             self.unwritten = self.unwritten.max(last + 1);
         }
         self.evict();
@@ -267,7 +275,7 @@ impl Memory {
         if self.last.is_none_or(|end| end.index < from) {
             return;
         }
-        self.cut(from);
+        self.truncate_tail(from);
         self.last = last.or(self.purged);
     }
 
@@ -306,14 +314,14 @@ impl Memory {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    fn cut(&mut self, from: u64) {
+    fn truncate_tail(&mut self, from: u64) {
         while self.tail.back().is_some_and(|entry| entry.log_id.index >= from) {
             if let Some(entry) = self.tail.pop_back() {
-                self.bytes -= weight(&entry);
+                self.bytes -= memory_bytes(&entry);
             }
         }
         if from < self.unwritten || self.last.is_some_and(|last| last.index >= from) {
-            self.cuts += 1;
+            self.truncations += 1;
         }
         self.unwritten = self.unwritten.min(from);
     }
@@ -328,12 +336,12 @@ impl Memory {
 
     fn pop(&mut self) {
         if let Some(entry) = self.tail.pop_front() {
-            self.bytes -= weight(&entry);
+            self.bytes -= memory_bytes(&entry);
         }
     }
 }
 
-fn weight(entry: &Entry) -> usize {
+fn memory_bytes(entry: &Entry) -> usize {
     payload_bytes(entry) + std::mem::size_of::<Entry>()
 }
 
@@ -347,20 +355,20 @@ mod tests {
     use futures::{FutureExt, StreamExt};
 
     use super::*;
-    use crate::raft::log::device::Held;
+    use crate::raft::log::device::StoredState;
     use crate::raft::types::{LeaderId, Payload};
 
     /// An empty disk whose first write takes a minute. Later writes complete immediately.
     #[derive(Default)]
     struct SlowAtFirst {
-        begun: AtomicBool,
+        started: AtomicBool,
         written: Mutex<Vec<Record>>,
     }
 
     #[async_trait::async_trait]
     impl Device for SlowAtFirst {
         async fn write(&self, records: Vec<Record>) -> Result<(), IoError> {
-            if !self.begun.swap(true, Ordering::SeqCst) {
+            if !self.started.swap(true, Ordering::SeqCst) {
                 tokio::time::sleep(Duration::from_secs(60)).await;
             }
             self.written.lock().extend(records);
@@ -371,8 +379,8 @@ mod tests {
             Ok(vec![])
         }
 
-        fn held(&self) -> Result<Held, IoError> {
-            Ok(Held::default())
+        fn held(&self) -> Result<StoredState, IoError> {
+            Ok(StoredState::default())
         }
     }
 
@@ -386,14 +394,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writes_queued_behind_a_slow_write_complete_in_order() {
         let device = Arc::new(SlowAtFirst::default());
-        let memory = Arc::new(Mutex::new(Memory::load(&*device).unwrap()));
+        let memory = Arc::new(Mutex::new(MemoryState::load(&*device).unwrap()));
         let writer = Writer::start(device.clone(), memory, Arc::default()).unwrap();
         // `FuturesUnordered` yields futures in the order in which they were woken.
         let mut reports = FuturesUnordered::new();
         for index in 0..4_u64 {
             let (sender, receiver) = oneshot::channel();
             writer
-                .send(Command::Append(vec![entry(1, index)], 0, Done::Signal(sender)))
+                .send(Command::Append(vec![entry(1, index)], 0, Completion::Signal(sender)))
                 .await
                 .unwrap();
             reports.push(async move { receiver.await.unwrap().map(|()| index).unwrap() });
@@ -401,25 +409,25 @@ mod tests {
         }
         assert_eq!(reports.next().now_or_never(), None, "the first write is not durable yet");
         assert_eq!(reports.collect::<Vec<_>>().await, [0, 1, 2, 3]);
-        let wanted: Vec<_> =
+        let expected: Vec<_> =
             (0..4).map(|index| Record::Entry(index, codec::entry(&entry(1, index)))).collect();
-        assert_eq!(*device.written.lock(), wanted);
+        assert_eq!(*device.written.lock(), expected);
     }
 
     #[test]
     fn write_queued_before_truncation_does_not_mark_new_entries_durable() {
-        let mut memory = Memory::load(&SlowAtFirst::default()).unwrap();
+        let mut memory = MemoryState::load(&SlowAtFirst::default()).unwrap();
         let before = memory.append(&[entry(1, 0), entry(1, 1), entry(1, 2)]);
         memory.truncate(1, Some(entry(1, 0).log_id));
         let after = memory.append(&[entry(2, 1)]);
         memory.commit(entry(2, 1).log_id);
-        memory.written(2, before);
+        memory.mark_written(2, before);
         assert_eq!(
             memory.committed_record(None),
             None,
             "the disk still holds the truncated entry at the committed index"
         );
-        memory.written(1, after);
+        memory.mark_written(1, after);
         assert!(memory.committed_record(None).is_some());
     }
 }

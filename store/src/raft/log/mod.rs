@@ -15,7 +15,7 @@ mod files;
 mod frame;
 mod index;
 mod io;
-mod spare;
+mod preallocation;
 
 use std::fmt::Debug;
 use std::io::Error as IoError;
@@ -27,8 +27,8 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 
 use self::device::Device;
-use self::files::Files;
 pub use self::files::OpenError;
+use self::files::SegmentFiles;
 use self::io::{Command, Writer};
 use crate::fail_points::{self, FailPoint};
 use crate::limits::APPEND_BYTES_MAX;
@@ -36,7 +36,7 @@ use crate::metrics::Metrics;
 use crate::raft::types::{Config, Entry, LogId, Vote, payload_bytes};
 
 /// Number of entries read at a time to build an append. Each may be as large as a request.
-const ENTRIES_READ: u64 = 16;
+const READ_BATCH_ENTRIES: u64 = 16;
 
 /// The log of one member; clones share it.
 #[derive(Clone)]
@@ -46,14 +46,14 @@ pub struct LogStore {
 
 struct Shared {
     device: Arc<dyn Device>,
-    memory: Arc<parking_lot::Mutex<io::Memory>>,
+    memory: Arc<parking_lot::Mutex<io::MemoryState>>,
     writer: Writer,
 }
 
 impl LogStore {
     /// Opens or creates the log in a directory.
     pub fn open(path: &Path, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
-        Self::over(Arc::new(Files::open(path, metrics.clone())?), metrics)
+        Self::with_device(Arc::new(SegmentFiles::open(path, metrics.clone())?), metrics)
     }
 
     /// Whether the directory is absent or contains no segments.
@@ -63,8 +63,8 @@ impl LogStore {
     }
 
     /// Opens the log stored on `device`.
-    pub fn over(device: Arc<dyn Device>, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
-        let memory = Arc::new(parking_lot::Mutex::new(io::Memory::load(device.as_ref())?));
+    pub fn with_device(device: Arc<dyn Device>, metrics: Arc<Metrics>) -> Result<Self, OpenError> {
+        let memory = Arc::new(parking_lot::Mutex::new(io::MemoryState::load(device.as_ref())?));
         let writer = Writer::start(device.clone(), memory.clone(), metrics)?;
         Ok(Self { shared: Arc::new(Shared { device, memory, writer }) })
     }
@@ -88,7 +88,7 @@ impl LogStore {
 
     /// The first index that has not been purged.
     #[must_use]
-    pub fn begin(&self) -> u64 {
+    pub fn first_index(&self) -> u64 {
         self.shared.memory.lock().purged.map_or(0, |purged| purged.index + 1)
     }
 
@@ -103,7 +103,7 @@ impl LogStore {
     /// Runs `read` inline if `start` is cached, and on the blocking pool otherwise. A lagging
     /// follower accepts appends as fast as they are built, so inline disk reads for it would starve
     /// other writes.
-    async fn reading(
+    async fn run_read(
         &self,
         start: u64,
         read: impl FnOnce(&Self) -> Result<Vec<Entry>, IoError> + Send + 'static,
@@ -123,13 +123,13 @@ impl LogStore {
         loop {
             let cached = self.shared.memory.lock().read(next, end);
             match cached {
-                Ok(all) if next == start => return Ok(all),
+                Ok(cached_entries) if next == start => return Ok(cached_entries),
                 Ok(rest) => {
                     entries.extend(rest);
                     // If a purge has not been written yet, the disk may still return some of the
                     // purged entries, so filter them out.
-                    let begin = self.begin();
-                    entries.retain(|entry| entry.log_id.index >= begin);
+                    let first_index = self.first_index();
+                    entries.retain(|entry| entry.log_id.index >= first_index);
                     return Ok(entries);
                 }
                 // Earlier entries are on disk or purged. More may be evicted from the cache during
@@ -144,29 +144,32 @@ impl LogStore {
 
     /// Reads as many entries as fit in one append; none if the entry at `start` is missing.
     fn append_from(&self, start: u64, end: u64) -> Result<Vec<Entry>, IoError> {
-        let mut fitting = Vec::new();
+        let mut batch = Vec::new();
         let mut bytes = 0;
         let mut next = start;
         while next < end {
-            let found = self.entries(next, end.min(next + ENTRIES_READ))?;
-            if found.first().is_none_or(|first| first.log_id.index != next) {
+            let entries = self.entries(next, end.min(next + READ_BATCH_ENTRIES))?;
+            if entries.first().is_none_or(|first| first.log_id.index != next) {
                 break;
             }
-            for entry in found {
+            for entry in entries {
                 bytes += payload_bytes(&entry);
-                if bytes > APPEND_BYTES_MAX && !fitting.is_empty() {
-                    return Ok(fitting);
+                if bytes > APPEND_BYTES_MAX && !batch.is_empty() {
+                    return Ok(batch);
                 }
                 next = entry.log_id.index + 1;
-                fitting.push(entry);
+                batch.push(entry);
             }
         }
-        Ok(fitting)
+        Ok(batch)
     }
 
-    async fn wait(&self, command: impl FnOnce(io::Done) -> Command) -> Result<(), IoError> {
+    async fn write_and_wait(
+        &self,
+        command: impl FnOnce(io::Completion) -> Command,
+    ) -> Result<(), IoError> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
-        self.shared.writer.send(command(io::Done::Signal(sender))).await?;
+        self.shared.writer.send(command(io::Completion::Signal(sender))).await?;
         receiver.await.map_err(|_| IoError::other("the log writer has stopped"))?
     }
 }
@@ -186,7 +189,7 @@ impl RaftLogReader<Config> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.reading(start, move |log| log.entries(start, end)).await
+        self.run_read(start, move |log| log.entries(start, end)).await
     }
 
     /// Returns the entries to replicate from `start` on, limited to one message. Returns no entries
@@ -197,7 +200,7 @@ impl RaftLogReader<Config> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, IoError> {
-        self.reading(start, move |log| log.append_from(start, end)).await
+        self.run_read(start, move |log| log.append_from(start, end)).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, IoError> {
@@ -220,7 +223,7 @@ impl RaftLogStorage<Config> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), IoError> {
         self.shared.memory.lock().vote = Some(*vote);
         let record = codec::vote(vote);
-        self.wait(|done| Command::Vote(record, done)).await
+        self.write_and_wait(|completion| Command::Vote(record, completion)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), IoError> {
@@ -241,16 +244,19 @@ impl RaftLogStorage<Config> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        fail_points::pass(FailPoint::BeforeSave).await;
+        fail_points::evaluate_async(FailPoint::BeforeSave).await;
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let cuts = self.shared.memory.lock().append(&entries);
-        self.shared.writer.send(Command::Append(entries, cuts, io::Done::Flushed(callback))).await
+        let truncations = self.shared.memory.lock().append(&entries);
+        self.shared
+            .writer
+            .send(Command::Append(entries, truncations, io::Completion::Flushed(callback)))
+            .await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), IoError> {
         let next = last_log_id.map_or(0, |id| id.index + 1);
         self.shared.memory.lock().truncate(next, last_log_id);
-        self.wait(|done| Command::Truncate(next, done)).await
+        self.write_and_wait(|completion| Command::Truncate(next, completion)).await
     }
 
     /// Does not wait for the disk, because that would delay heartbeats. The purge stays ordered

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::device::{Held, Record};
+use super::device::{Record, StoredState};
 use super::tests::{copy, entry, open};
 use super::*;
 
@@ -24,7 +24,7 @@ enum Health {
 
 /// Real segment files whose writes are initially stalled.
 struct Disk {
-    files: Files,
+    files: SegmentFiles,
     health: watch::Sender<Health>,
     /// The number of records in each write.
     writes: Mutex<Vec<usize>>,
@@ -49,14 +49,14 @@ impl Device for Disk {
         self.files.read(start, end)
     }
 
-    fn held(&self) -> Result<Held, IoError> {
+    fn held(&self) -> Result<StoredState, IoError> {
         self.files.held()
     }
 }
 
 /// A log on a stalled disk. Entries 0 to 4 are on disk but not cached.
 async fn stalled(directory: &Path) -> (LogStore, Arc<Disk>) {
-    let files = Files::open(directory, Arc::default()).unwrap();
+    let files = SegmentFiles::open(directory, Arc::default()).unwrap();
     files
         .write((0..5).map(|index| Record::Entry(index, codec::entry(&entry(index)))).collect())
         .await
@@ -64,7 +64,7 @@ async fn stalled(directory: &Path) -> (LogStore, Arc<Disk>) {
     let health = watch::Sender::new(Health::Stalled);
     let disk =
         Arc::new(Disk { files, health, writes: Mutex::default(), meanwhile: Mutex::default() });
-    (LogStore::over(disk.clone(), Arc::default()).unwrap(), disk)
+    (LogStore::with_device(disk.clone(), Arc::default()).unwrap(), disk)
 }
 
 /// Waits until all other tasks are idle: the paused clock advances only then.
@@ -91,7 +91,7 @@ async fn after_a_crash(directory: &Path) -> (u64, Vec<u64>) {
     let copied = tempfile::tempdir().unwrap();
     copy(directory, copied.path());
     let mut log = open(copied.path()).unwrap();
-    (log.begin(), indexes(&mut log).await)
+    (log.first_index(), indexes(&mut log).await)
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::machine::Machine;
+use crate::raft::machine::StateMachine;
 use crate::raft::types::{Batch, LeaderId};
 use crate::service::waiters::Waiters;
 use crate::state::rocks::Budget;
@@ -18,8 +18,10 @@ use crate::state::store::{Identity, State};
 
 struct Builder;
 
-impl StoreBuilder<Config, LogStore, Machine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<Config>> {
+impl StoreBuilder<Config, LogStore, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(
+        &self,
+    ) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<Config>> {
         let directory = tempfile::tempdir().unwrap();
         let budget = Arc::new(Budget::new(8 << 20));
         let metrics = Arc::new(Metrics::default());
@@ -32,7 +34,11 @@ impl StoreBuilder<Config, LogStore, Machine, tempfile::TempDir> for Builder {
                 .unwrap(),
         );
         let (waiters, _queue) = Waiters::new(1);
-        Ok((directory, log, Machine::new(state, Arc::new(waiters), metrics, Default::default())))
+        Ok((
+            directory,
+            log,
+            StateMachine::new(state, Arc::new(waiters), metrics, Default::default()),
+        ))
     }
 }
 
@@ -108,11 +114,11 @@ async fn append_size_is_limited() {
         [4, 4, 52, 0],
         "the last two large entries and all small entries fit in one append"
     );
-    let alone = Entry {
+    let single = Entry {
         payload: openraft::EntryPayload::Normal(Batch(vec![b'x'; 5 << 20].into())),
         ..entry(60)
     };
-    log.blocking_append([alone, entry(61)]).await.unwrap();
+    log.blocking_append([single, entry(61)]).await.unwrap();
     assert_eq!(
         log.limited_get_log_entries(60, 62).await.unwrap().len(),
         1,
@@ -205,7 +211,7 @@ async fn log_cannot_be_opened_twice() {
     assert!(matches!(open(directory.path()), Err(OpenError::InUse(_))));
 }
 
-fn refused(directory: &Path, expected: &str) {
+fn open_error(directory: &Path, expected: &str) {
     let Err(error) = open(directory) else { panic!("the damage went unnoticed") };
     assert!(
         error.to_string().contains("the log is damaged") && error.to_string().contains(expected),
@@ -224,7 +230,7 @@ async fn open_fails_if_a_segment_is_corrupt() {
         let mut bytes = bytes.clone();
         bytes[at] ^= 1;
         std::fs::write(&file, bytes).unwrap();
-        refused(directory.path(), expected);
+        open_error(directory.path(), expected);
     }
 }
 
@@ -305,23 +311,23 @@ async fn open_fails_if_a_segment_is_truncated_or_missing() {
     many_segments(directory.path()).await;
     drop(reopen(directory.path()));
     let [_, second, third, ..] = &segments(directory.path())[..] else { panic!("few segments") };
-    let whole = std::fs::read(second).unwrap();
-    let mut cut = whole.clone();
-    cut[4 << 20..].fill(0);
-    std::fs::write(second, &cut).unwrap();
-    let refuse = |expected: &str| {
+    let intact = std::fs::read(second).unwrap();
+    let mut truncated = intact.clone();
+    truncated[4 << 20..].fill(0);
+    std::fs::write(second, &truncated).unwrap();
+    let expect_error = |expected: &str| {
         let copied = tempfile::tempdir().unwrap();
         copy(directory.path(), copied.path());
-        refused(copied.path(), expected);
+        open_error(copied.path(), expected);
     };
-    refuse("more was written after it");
+    expect_error("more was written after it");
     // Erase everything after the segment's first frame.
-    cut[1 << 20..].fill(0);
-    let begin = cut.windows(4).rposition(|mark| mark == b"Klog").unwrap() - 12;
-    cut[begin..].fill(0);
-    std::fs::write(second, &cut).unwrap();
-    refuse("writes at the end of the previous segment are missing");
-    std::fs::write(second, &whole).unwrap();
+    truncated[1 << 20..].fill(0);
+    let first_index = truncated.windows(4).rposition(|mark| mark == b"Klog").unwrap() - 12;
+    truncated[first_index..].fill(0);
+    std::fs::write(second, &truncated).unwrap();
+    expect_error("writes at the end of the previous segment are missing");
+    std::fs::write(second, &intact).unwrap();
     std::fs::remove_file(third).unwrap();
-    refuse("the file is missing");
+    expect_error("the file is missing");
 }

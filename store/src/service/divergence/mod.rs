@@ -84,7 +84,7 @@ async fn stop(core: &Core, raft: &Engine) {
          its data"
     );
     // The owner of the member reads the marker as soon as the member has failed.
-    if let Err(error) = crate::blocking::here(|| quarantine::mark(&core.options.data_dir)) {
+    if let Err(error) = crate::blocking::run_in_place(|| quarantine::mark(&core.options.data_dir)) {
         tracing::error!(%error, "cannot record that this member must not start again");
     }
     core.stop.cancel();
@@ -113,7 +113,7 @@ async fn compare(core: &Core, stage: Stage) -> bool {
     let others = membership.membership().nodes().filter(|(id, _)| **id != core.member_id);
     let others: BTreeMap<u64, &str> = others.map(|(id, peer)| (*id, peer.url())).collect();
     if others.is_empty() {
-        record(core, |found| *found = Divergence::default());
+        record(core, |findings| *findings = Divergence::default());
         // A member without any membership is about to receive one.
         return !voters.is_empty();
     }
@@ -122,8 +122,8 @@ async fn compare(core: &Core, stage: Stage) -> bool {
         scan_if_due(core).await;
     }
     let Some(index) = core.state.last_applied() else { return false };
-    let mut replies = gather(core, &others, &voters, index, stage).await;
-    let behind = gather_behind(core, &others, &voters, &replies, stage).await;
+    let mut replies = collect_fingerprints(core, &others, &voters, index, stage).await;
+    let behind = collect_lagging_fingerprints(core, &others, &voters, &replies, stage).await;
     replies.extend(&behind);
     if stage == Stage::Starting {
         if verdict::majority(&replies, &voters).is_none() {
@@ -131,41 +131,41 @@ async fn compare(core: &Core, stage: Stage) -> bool {
         }
         scan_if_due(core).await;
     }
-    let Some(own) = core.state.fingerprint(index) else { return false };
-    replies.insert(core.member_id, Reply::State(own));
+    let Some(local) = core.state.fingerprint(index) else { return false };
+    replies.insert(core.member_id, Reply::State(local));
     if is_enforced(&core.options) {
-        record(core, |found| found.update(own, &replies, &voters));
-        if behind.is_empty() && verdict::majority(&replies, &voters) == Some(own) {
+        record(core, |findings| findings.update(local, &replies, &voters));
+        if behind.is_empty() && verdict::majority(&replies, &voters) == Some(local) {
             // A member cannot find its own divergence if it cannot dial the others, or if its state
             // lacks their membership.
             let differs = |member: &u64| {
                 matches!(
                     replies.get(member),
-                    Some(Reply::State(found)) if *found != own,
+                    Some(Reply::State(fingerprint)) if *fingerprint != local,
                 )
             };
             for (member, url) in &others {
                 if differs(member) {
-                    peers::report_majority(core, *member, url, index, own).await;
+                    peers::report_majority(core, *member, url, index, local).await;
                 }
             }
         }
     }
     // Being ahead of the others without a difference yet means that this member is about to skip
     // their entries.
-    behind.is_empty() && replies.values().all(|reply| *reply == Reply::State(own))
+    behind.is_empty() && replies.values().all(|reply| *reply == Reply::State(local))
 }
 
 /// Updates the findings and logs new ones. The finding that this member has diverged is final.
 fn record(core: &Core, update: impl FnOnce(&mut Divergence)) {
-    let mut found = core.state.divergence.lock();
-    if found.diverged.contains(&core.member_id) {
+    let mut findings = core.state.divergence.lock();
+    if findings.diverged.contains(&core.member_id) {
         return;
     }
-    let before = found.clone();
-    update(&mut found);
-    if *found != before && *found != Divergence::default() {
-        let Divergence { diverged, disputed } = &*found;
+    let before = findings.clone();
+    update(&mut findings);
+    if *findings != before && *findings != Divergence::default() {
+        let Divergence { diverged, disputed } = &*findings;
         tracing::warn!(
             "the members' states differ: diverged {diverged:x?}, without a majority {disputed:x?}"
         );
@@ -173,7 +173,7 @@ fn record(core: &Core, update: impl FnOnce(&mut Divergence)) {
 }
 
 /// Requests the fingerprints of `members` after the entry at `index`.
-async fn gather(
+async fn collect_fingerprints(
     core: &Core,
     members: &BTreeMap<u64, &str>,
     voters: &BTreeSet<u64>,
@@ -208,7 +208,7 @@ async fn gather(
 /// Requests the fingerprints of the members whose cluster has not committed this member's last
 /// entry, at the last entry that all of them have. No entry that they commit later can bring them
 /// to this member's state.
-async fn gather_behind(
+async fn collect_lagging_fingerprints(
     core: &Core,
     others: &BTreeMap<u64, &str>,
     voters: &BTreeSet<u64>,
@@ -222,7 +222,7 @@ async fn gather_behind(
     let Some(index) = others.keys().filter_map(end).min() else { return Replies::new() };
     let mut behind = others.clone();
     behind.retain(|member, _| end(member).is_some());
-    gather(core, &behind, voters, index, stage).await
+    collect_fingerprints(core, &behind, voters, index, stage).await
 }
 
 impl Handle {
@@ -237,7 +237,7 @@ impl Handle {
     /// # Errors
     /// The member is unreachable or not quarantined.
     pub async fn request_resync(&self, member: u64) -> Result<(), Error> {
-        self.admin()?;
+        self.check_admin()?;
         peers::resync(&self.core, member).await
     }
 }

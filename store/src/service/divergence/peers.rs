@@ -31,15 +31,15 @@ pub(super) async fn fingerprint(
 ) -> Reply {
     // Requests are seconds apart, so a new connection costs less than the keepalive pings of an
     // idle one.
-    let mut client = ConsistencyClient::new(core.network.line(member, url));
+    let mut client = ConsistencyClient::new(core.network.channel(member, url));
     let request = client.fingerprint(wire_pb::FingerprintRequest { member, index });
     let Ok(Ok(response)) = tokio::time::timeout(REQUEST_TIMEOUT, request).await else {
         return Reply::Unknown;
     };
     let response = response.into_inner();
     match response.state.filter(|_| response.has_leader || !needs_leader) {
-        Some(WireState::Fingerprint(found)) => {
-            Reply::State(Fingerprint { revision: found.revision, digest: found.digest })
+        Some(WireState::Fingerprint(fingerprint)) => {
+            Reply::State(Fingerprint { revision: fingerprint.revision, digest: fingerprint.digest })
         }
         Some(WireState::EndsAt(last)) => Reply::EndsAt(last),
         Some(WireState::Quarantined(_)) => Reply::Quarantined,
@@ -56,7 +56,7 @@ pub(super) async fn report_majority(
     index: u64,
     majority: Fingerprint,
 ) {
-    let mut client = ConsistencyClient::new(core.network.line(member, url));
+    let mut client = ConsistencyClient::new(core.network.channel(member, url));
     let request =
         wire_pb::ReportMajorityRequest { member, index, fingerprint: Some(encode(majority)) };
     drop(tokio::time::timeout(REQUEST_TIMEOUT, client.report_majority(request)).await);
@@ -70,7 +70,7 @@ fn encode(Fingerprint { revision, digest }: Fingerprint) -> wire_pb::StateFinger
 pub(super) async fn resync(core: &Core, member: u64) -> Result<(), Error> {
     let (_, membership) = core.state.applied();
     let url = membership.membership().get_node(&member).ok_or(Error::MemberNotFound)?.url();
-    let mut client = ConsistencyClient::new(core.network.line(member, url));
+    let mut client = ConsistencyClient::new(core.network.channel(member, url));
     let peer_urls =
         membership.membership().nodes().map(|(_, peer)| peer.url().to_owned()).collect();
     let response = tokio::time::timeout(
@@ -102,7 +102,7 @@ impl Consistency for Responder {
             // A member that was reverted to a time when it was alone does not scan for comparisons
             // of its own.
             let core = core.clone();
-            crate::blocking::aside(move || core.state.scan_digest(&core.stop));
+            crate::blocking::spawn_detached(move || core.state.scan_digest(&core.stop));
         }
         let has_leader = core.leadership.borrow().leader_id.is_some();
         // The caller applied the entry before this read began, so the read index covers it if the
@@ -133,7 +133,7 @@ impl Consistency for Responder {
             .state
             .fingerprint(index)
             .zip(fingerprint)
-            .is_some_and(|(own, majority)| encode(own) != majority);
+            .is_some_and(|(local, majority)| encode(local) != majority);
         if differs
             && super::is_enforced(&core.options)
             && core.state.divergence.lock().diverged.insert(member)

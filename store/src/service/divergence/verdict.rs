@@ -48,24 +48,26 @@ pub(super) fn majority(replies: &Replies, voters: &BTreeSet<u64>) -> Option<Fing
 
 impl Divergence {
     /// Records a comparison. `replies` has an entry for every member, including this one, whose
-    /// fingerprint is `own`.
-    pub(super) fn update(&mut self, own: Fingerprint, replies: &Replies, voters: &BTreeSet<u64>) {
+    /// fingerprint is `local`.
+    pub(super) fn update(&mut self, local: Fingerprint, replies: &Replies, voters: &BTreeSet<u64>) {
         let is_undecided =
             |member: &u64| matches!(replies.get(member), Some(Reply::Unknown | Reply::EndsAt(_)));
         self.diverged.retain(is_undecided);
         self.disputed.retain(is_undecided);
         let majority = majority(replies, voters);
-        if majority == Some(own) {
+        if majority == Some(local) {
             // These members differed from a state that has turned out to be the majority's.
             self.diverged.append(&mut self.disputed);
         }
         for (member, reply) in replies {
             match (*reply, majority) {
                 (Reply::Quarantined, _) => self.diverged.insert(*member),
-                (Reply::State(found), Some(expected)) if found != expected => {
+                (Reply::State(fingerprint), Some(expected)) if fingerprint != expected => {
                     self.diverged.insert(*member)
                 }
-                (Reply::State(found), None) if found != own => self.disputed.insert(*member),
+                (Reply::State(fingerprint), None) if fingerprint != local => {
+                    self.disputed.insert(*member)
+                }
                 _ => false,
             };
         }
@@ -76,8 +78,8 @@ impl Divergence {
 mod tests {
     use super::*;
 
-    const OWN: Fingerprint = Fingerprint { revision: 5, digest: 1 };
-    const A: Reply = Reply::State(OWN);
+    const LOCAL: Fingerprint = Fingerprint { revision: 5, digest: 1 };
+    const A: Reply = Reply::State(LOCAL);
     const B: Reply = Reply::State(Fingerprint { revision: 5, digest: 2 });
     const C: Reply = Reply::State(Fingerprint { revision: 6, digest: 1 });
     const UNKNOWN: Reply = Reply::Unknown;
@@ -91,7 +93,7 @@ mod tests {
         diverged: &[u64],
         disputed: &[u64],
     ) {
-        found.update(OWN, &(1..).zip(replies.iter().copied()).collect(), &(1..=voters).collect());
+        found.update(LOCAL, &(1..).zip(replies.iter().copied()).collect(), &(1..=voters).collect());
         assert_eq!(Vec::from_iter(found.diverged.clone()), diverged, "diverged");
         assert_eq!(Vec::from_iter(found.disputed.clone()), disputed, "disputed");
     }

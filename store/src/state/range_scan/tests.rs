@@ -13,7 +13,7 @@ use super::*;
 use crate::limits::WATCH_BATCH_EVENTS_MAX;
 use crate::memory::model::Model;
 use crate::state::database::{KEYS, REVISIONS};
-use crate::state::tests::Real;
+use crate::state::tests::TestState;
 use crate::state::{history, keys};
 use crate::watch::History;
 
@@ -54,27 +54,28 @@ fn everything() -> KeyRange {
 
 /// Applies transactions as one entry and compares the responses with the model's responses.
 fn apply_to_both(
-    real: &mut Real,
+    store: &mut TestState,
     model: &mut Model,
     transactions: impl IntoIterator<Item = pb::TxnRequest>,
 ) {
     let transactions: Vec<_> = transactions.into_iter().collect();
-    let answers = real.apply(&transactions.iter().cloned().map(Operation::Txn).collect::<Vec<_>>());
-    for (request, answer) in transactions.iter().zip(answers) {
+    let responses =
+        store.apply(&transactions.iter().cloned().map(Operation::Txn).collect::<Vec<_>>());
+    for (request, answer) in transactions.iter().zip(responses) {
         assert_eq!(answer.unwrap(), format!("{:?}", model.txn(request).unwrap()), "{request:?}");
     }
 }
 
 /// Returns a state and a model with the even keys below 100, with many ties on the sort targets.
-fn filled() -> (Real, Model) {
-    let mut real = Real::new();
+fn filled() -> (TestState, Model) {
+    let mut store = TestState::new();
     let mut model = Model::new();
     let puts =
         |step: usize| (0..70).map(move |number| number * 37 % 50 * 2).skip(step * 10).take(10);
     let writes = (0..7)
         .map(|step| transaction(puts(step).map(|number| put(number, (number % 7).to_string(), 0))));
-    apply_to_both(&mut real, &mut model, writes);
-    (real, model)
+    apply_to_both(&mut store, &mut model, writes);
+    (store, model)
 }
 
 /// Deletes, updates and adds keys near the start of the range, far into it and past the last key.
@@ -92,7 +93,7 @@ fn changes() -> pb::TxnRequest {
 
 #[test]
 fn all_range_variants_see_pending_writes() {
-    let (mut real, mut model) = filled();
+    let (mut store, mut model) = filled();
     let mut reads = vec![changes()];
     for (sort_order, sort_target) in
         (0..3).flat_map(|order| (0..5).map(move |target| (order, target)))
@@ -102,21 +103,21 @@ fn all_range_variants_see_pending_writes() {
         {
             let request =
                 pb::RangeRequest { sort_order, sort_target, max_create_revision, ..first(limit) };
-            let ways = [
+            let variants = [
                 pb::RangeRequest { keys_only: true, ..request.clone() },
                 pb::RangeRequest { count_only: true, ..request.clone() },
                 pb::RangeRequest { revision: 5, ..request.clone() },
                 request,
             ];
-            reads.push(transaction(ways.map(Request::RequestRange)));
+            reads.push(transaction(variants.map(Request::RequestRange)));
         }
     }
-    apply_to_both(&mut real, &mut model, reads);
+    apply_to_both(&mut store, &mut model, reads);
 }
 
 #[test]
 fn range_comparison_must_hold_for_every_key() {
-    let (mut real, mut model) = filled();
+    let (mut store, mut model) = filled();
     let below_nine = |(from, to)| {
         let result = CompareResult::Less as i32;
         let target = CompareTarget::Value as i32;
@@ -126,22 +127,22 @@ fn range_comparison_must_hold_for_every_key() {
         pb::TxnRequest { compare, ..Default::default() }
     };
     let conditions = [(0, 5), (0, 20), (7, 81), (7, 82), (82, 999)].map(below_nine);
-    apply_to_both(&mut real, &mut model, [changes()].into_iter().chain(conditions.clone()));
+    apply_to_both(&mut store, &mut model, [changes()].into_iter().chain(conditions.clone()));
     let holds = conditions
-        .map(|request| real.state.as_ref().unwrap().read_only_txn(&request).unwrap().succeeded);
+        .map(|request| store.state.as_ref().unwrap().read_only_txn(&request).unwrap().succeeded);
     assert_eq!(holds, [false, false, true, false, true]);
 }
 
 #[test]
 fn page_after_pending_write_reads_no_values_beyond_its_limit() {
-    let (mut real, mut model) = filled();
-    let database = real.state.as_ref().unwrap().database();
+    let (mut store, mut model) = filled();
+    let database = store.state.as_ref().unwrap().database();
     let mut batch = rocksdb::WriteBatch::default();
     // A truncated record, which fails any attempt to decode it.
     batch.put_cf(&database.family(KEYS).unwrap(), keys::version(&key(90), model.revision()), [1]);
     database.write(batch).unwrap();
     apply_to_both(
-        &mut real,
+        &mut store,
         &mut model,
         [changes(), transaction([Request::RequestRange(first(3))])],
     );
@@ -149,10 +150,10 @@ fn page_after_pending_write_reads_no_values_beyond_its_limit() {
 
 #[test]
 fn sorted_range_with_limit_keeps_few_keys_in_memory() {
-    let (real, model) = filled();
+    let (store, model) = filled();
     let request = pb::RangeRequest { sort_target: SortTarget::Create as i32, ..first(1) };
-    let found = found(
-        &real.state.as_ref().unwrap().database(),
+    let found = collect(
+        &store.state.as_ref().unwrap().database(),
         &Overlay::new(),
         &request,
         model.revision(),
@@ -168,20 +169,21 @@ fn watch_receives_all_previous_values_of_oversized_deletion() {
         Operation::Txn(transaction([remove(0..999)])),
         Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 }),
     ] {
-        let mut real = Real::new();
-        let state = real.state.clone().unwrap();
-        real.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
+        let mut store = TestState::new();
+        let state = store.state.clone().unwrap();
+        store.apply(&[Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 })]);
         // Write one at a time, so that the last values are in recent history, where they are
         // counted only once.
         for number in (0..8).rev() {
-            real.apply(&[Operation::Txn(transaction([put(number, vec![7; BYTES], 1)]))]);
+            store.apply(&[Operation::Txn(transaction([put(number, vec![7; BYTES], 1)]))]);
         }
-        let taken = removable(&state.database(), &Overlay::new(), &everything(), 9).unwrap().kvs;
+        let taken =
+            collect_for_delete(&state.database(), &Overlay::new(), &everything(), 9).unwrap().kvs;
         assert_eq!(
             taken.iter().map(|kv| kv.value.len() / BYTES).collect::<Vec<_>>(),
             [1, 1, 1, 1, 1, 0, 0, 0]
         );
-        real.apply(&[removal]);
+        store.apply(&[removal]);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let events = runtime.block_on(state.events(&everything(), 10, 10, true)).unwrap().events;
         assert_eq!(
@@ -191,7 +193,7 @@ fn watch_receives_all_previous_values_of_oversized_deletion() {
                 .collect::<Vec<_>>(),
             [BYTES; 8]
         );
-        real.apply(&[Operation::Txn(transaction([put(0, "", 0)]))]);
+        store.apply(&[Operation::Txn(transaction([put(0, "", 0)]))]);
         // Outside a Tokio runtime, this only succeeds if it is served from memory.
         assert_eq!(block_on(state.events(&everything(), 11, 11, true)).unwrap().events.len(), 1);
     }
@@ -199,10 +201,10 @@ fn watch_receives_all_previous_values_of_oversized_deletion() {
 
 #[test]
 fn single_key_history_does_not_use_revision_index() {
-    let (mut real, mut model) = filled();
+    let (mut store, mut model) = filled();
     let again = (0..=WATCH_BATCH_EVENTS_MAX).map(|_| transaction([put(2, "", 0)]));
-    apply_to_both(&mut real, &mut model, [changes()].into_iter().chain(again).chain([changes()]));
-    let database = real.state.as_ref().unwrap().database();
+    apply_to_both(&mut store, &mut model, [changes()].into_iter().chain(again).chain([changes()]));
+    let database = store.state.as_ref().unwrap().database();
     let last = model.revision();
     let mut batch = rocksdb::WriteBatch::default();
     batch.delete_range_cf(

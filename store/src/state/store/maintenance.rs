@@ -10,68 +10,68 @@ use crate::fail_points::{self, FailPoint};
 use crate::log_version::Versions;
 use crate::metrics::changes::Cleaning;
 use crate::raft::types::{LogId, Membership, StoredMembership};
-use crate::state::compact::Pace;
-use crate::state::database::{CLEANED, Database, StateError};
+use crate::state::compact::Throttle;
+use crate::state::database::{Database, FINISHED_COMPACTION, StateError};
 use crate::state::directories;
 
 impl State {
     /// Runs physical compaction. Blocks, but returns immediately if another thread is running it.
-    pub fn clean(&self, pace: &Pace) {
+    pub fn compact_physically(&self, throttle: &Throttle) {
         // Repeat until clean, because a call for a newer compaction returns immediately while this
         // thread holds the lock. That compaction's data would otherwise remain until the next
         // compaction, and could keep a NOSPACE alarm blocking all writes.
-        while !self.is_clean()
-            && let Some(_alone) = self.cleaning.try_lock()
-            && self.clean_alone(pace)
+        while !self.is_compaction_finished()
+            && let Some(_guard) = self.compaction_lock.try_lock()
+            && self.run_compaction_pass(throttle)
         {}
     }
 
     /// Whether all compacted versions have been deleted from the database.
     #[must_use]
-    pub fn is_clean(&self) -> bool {
+    pub fn is_compaction_finished(&self) -> bool {
         let compacted = self.compacted();
-        self.database().number(CLEANED).is_ok_and(|cleaned| cleaned >= compacted)
+        self.database().read_i64(FINISHED_COMPACTION).is_ok_and(|cleaned| cleaned >= compacted)
     }
 
-    /// Like [`Self::clean`], but waits for a concurrent run, so that no compacted data remains
-    /// afterwards. Blocks.
-    pub fn clean_all(&self, pace: &Pace) {
-        let alone = self.cleaning.lock();
-        let is_done = self.clean_alone(pace);
-        drop(alone);
+    /// Like [`Self::compact_physically`], but waits for a concurrent run, so that no compacted data
+    /// remains afterwards. Blocks.
+    pub fn finish_compaction(&self, throttle: &Throttle) {
+        let guard = self.compaction_lock.lock();
+        let is_done = self.run_compaction_pass(throttle);
+        drop(guard);
         if is_done {
-            self.clean(pace);
+            self.compact_physically(throttle);
         }
     }
 
     /// Runs one pass. Returns false if it was cancelled or failed.
-    fn clean_alone(&self, pace: &Pace) -> bool {
-        let mut cleaning = Cleaning::begin(&self.changes);
+    fn run_compaction_pass(&self, throttle: &Throttle) -> bool {
+        let mut metrics = Cleaning::begin(&self.changes);
         let compacted = self.compacted();
         let database = self.database();
-        let rest = |removed| {
-            cleaning.removed(removed);
+        let proceed = |removed| {
+            metrics.removed(removed);
             // Stop if a snapshot has replaced the database.
-            let goes_on = pace.rest() && Arc::ptr_eq(&database, &self.database());
-            cleaning.go_on();
-            goes_on
+            let should_continue = throttle.wait() && Arc::ptr_eq(&database, &self.database());
+            metrics.go_on();
+            should_continue
         };
         self.hashes.keep(self, &database, compacted);
-        match crate::state::compact::clean(&database, compacted, pace.step, rest) {
+        match crate::state::compact::delete_obsolete(&database, compacted, throttle.step, proceed) {
             Ok(Some(removed)) => {
-                cleaning.removed(removed);
-                let took = cleaning.end();
+                metrics.removed(removed);
+                let elapsed = metrics.end();
                 tracing::info!(
                     compact_revision = compacted,
-                    ?took,
+                    took = ?elapsed,
                     "finished scheduled compaction"
                 );
                 true
             }
-            Ok(None) => !pace.stop.is_cancelled(),
+            Ok(None) => !throttle.stop.is_cancelled(),
             Err(error) => {
                 tracing::warn!(%error, "cannot clean up after compaction");
-                drop(self.unreadable(&error));
+                drop(self.report_read_error(&error));
                 false
             }
         }
@@ -81,7 +81,7 @@ impl State {
     pub fn replace_membership(&self, membership: Membership) -> Result<(), StateError> {
         let mut memory = self.memory.write();
         memory.membership = StoredMembership::new(memory.applied, membership);
-        *self.known.write() = RequestMetadata::of(&memory, self.identity.member_id);
+        *self.metadata.write() = RequestMetadata::new(&memory, self.identity.member_id);
         crate::state::apply::write_membership(&self.database(), &memory.membership)
     }
 
@@ -99,29 +99,29 @@ impl State {
     }
 
     /// A directory into which a snapshot may be received.
-    pub fn incoming(&self) -> Result<DirectoryGuard, StateError> {
-        let number = rand::random::<u64>();
-        let path = self.root.join(format!("incoming-{number:016x}"));
+    pub fn create_incoming_directory(&self) -> Result<DirectoryGuard, StateError> {
+        let suffix = rand::random::<u64>();
+        let path = self.root.join(format!("incoming-{suffix:016x}"));
         std::fs::create_dir(&path)?;
         Ok(DirectoryGuard::new(path))
     }
 
     /// A path for a checkpoint that is being sent.
     #[must_use]
-    pub fn outgoing(&self) -> DirectoryGuard {
+    pub fn outgoing_directory(&self) -> DirectoryGuard {
         DirectoryGuard::new(self.root.join(format!("outgoing-{:016x}", rand::random::<u64>())))
     }
 
     /// Verifies a checkpoint of the database, as a snapshot's receiver would. Corruption stops the
     /// member. May block for a long time.
-    pub fn examine(&self) {
-        let copy = self.outgoing();
-        let examined = self
+    pub fn verify(&self) {
+        let copy = self.outgoing_directory();
+        let verified = self
             .database()
             .checkpoint(copy.path())
             .and_then(|()| Database::open(copy.path(), &self.budget)?.verify());
-        if let Err(error) = examined {
-            drop(self.unreadable(&error));
+        if let Err(error) = verified {
+            drop(self.report_read_error(&error));
         }
     }
 
@@ -134,30 +134,30 @@ impl State {
         let mut memory = database.load()?;
         memory.versions = Versions::new(memory.versions.cluster, self.versions().own)?;
         tracing::info!("applySnapshot: opened snapshot backend");
-        fail_points::reach(FailPoint::AfterOpenSnapshot);
+        fail_points::evaluate(FailPoint::AfterOpenSnapshot);
         directories::switch(&self.root, &name)?;
         let index = memory.applied.map_or(0, |applied| applied.index);
         let revision = memory.revision;
         let replaced = {
             let mut current = self.memory.write();
             // Held until everything that reads depend on has been replaced.
-            let mut known = self.known.write();
-            if known.auth != memory.auth {
+            let mut metadata = self.metadata.write();
+            if metadata.auth != memory.auth {
                 // Invalidate all tokens: the skipped entries may have changed any password or
                 // recreated any user.
                 self.tokens.forget(None);
             }
-            *known = RequestMetadata::of(&memory, self.identity.member_id);
+            *metadata = RequestMetadata::new(&memory, self.identity.member_id);
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
             self.fingerprints.lock().load(&memory);
             *current = memory;
             self.recent.write().clear();
             self.parking.skip_to(revision);
             self.revision.send_replace(revision);
-            self.parking.announce();
+            self.parking.notify_woken();
             replaced
         };
-        replaced.replaced();
+        replaced.mark_replaced();
         self.applied.send_replace(index);
         Ok(())
     }
@@ -173,13 +173,13 @@ mod tests {
     use kontiki_proto::kontiki::store::v1::{AuthChange, AuthToken};
 
     use crate::mvcc::range::KeyRange;
-    use crate::state::tests::Real;
+    use crate::state::tests::TestState;
     use crate::watch::parking::Parked;
 
     #[test]
     fn snapshot_install_wakes_parked_watch() {
-        let mut sender = Real::new();
-        let mut receiver = Real::new();
+        let mut sender = TestState::new();
+        let mut receiver = TestState::new();
         let put = |key: &'static str| {
             Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })
         };
@@ -188,10 +188,10 @@ mod tests {
         let state = receiver.state.clone().unwrap();
         let mut parked = Parked::new(state.parking.clone());
         parked.park(7, KeyRange::new(&"watched".into(), &"".into()), (), |_, _| true).unwrap();
-        let checkpoint = state.outgoing();
+        let checkpoint = state.outgoing_directory();
         sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
         state.install(checkpoint.path()).unwrap();
-        assert!(parked.stirred().now_or_never().is_some());
+        assert!(parked.wait_for_wakeup().now_or_never().is_some());
         assert_eq!(parked.take_woken(), [(7, (), 3)]);
     }
 
@@ -205,13 +205,13 @@ mod tests {
             })),
             auth(Change::Token(AuthToken { user: "u".into(), token: "t".into() })),
         ];
-        let mut sender = Real::new();
-        let mut receiver = Real::new();
+        let mut sender = TestState::new();
+        let mut receiver = TestState::new();
         sender.apply(&login);
         receiver.apply(&login);
         let state = receiver.state.clone().unwrap();
-        let counts_after_snapshot = |sender: &Real| {
-            let checkpoint = state.outgoing();
+        let counts_after_snapshot = |sender: &TestState| {
+            let checkpoint = state.outgoing_directory();
             sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
             state.install(checkpoint.path()).unwrap();
             state.tokens().read("t", std::time::Instant::now()).is_ok()

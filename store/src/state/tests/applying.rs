@@ -6,7 +6,7 @@ use crate::raft::types::{Membership, Payload};
 
 #[test]
 fn txn_can_combine_delete_all_with_puts() {
-    let mut real = Real::new();
+    let mut store = TestState::new();
     let put = |key: &'static str| {
         Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() })
     };
@@ -22,12 +22,12 @@ fn txn_can_combine_delete_all_with_puts() {
             requests.into_iter().map(|request| pb::RequestOp { request: Some(request) }).collect();
         Operation::Txn(pb::TxnRequest { success, ..Default::default() })
     };
-    real.apply(&[
+    store.apply(&[
         transaction(vec![put("a"), put("b")]),
         transaction(vec![everything(), put("b"), put("c")]),
     ]);
-    real.apply(&[transaction(vec![put("d"), everything()])]);
-    let state = real.state.clone().unwrap();
+    store.apply(&[transaction(vec![put("d"), everything()])]);
+    let state = store.state.clone().unwrap();
     let all = KeyRange::new(&"\0".into(), &"\0".into());
     let events = crate::state::history::read(&state.database(), &all, 3, 4).unwrap().events;
     let received = events
@@ -47,7 +47,7 @@ fn txn_can_combine_delete_all_with_puts() {
 
 #[test]
 fn alarm_of_removed_member_stays_cleared_after_restart() {
-    let mut real = Real::new();
+    let mut store = TestState::new();
     let membership = |members: &[u64]| {
         let voters = members.iter().copied().collect::<std::collections::BTreeSet<u64>>();
         Payload::Membership(Membership::new_with_defaults(vec![voters], members.iter().copied()))
@@ -57,46 +57,46 @@ fn alarm_of_removed_member_stays_cleared_after_restart() {
         let alarm = pb::AlarmType::Corrupt as i32;
         Operation::Alarm(pb::AlarmRequest { action, member_id: 2, alarm })
     };
-    real.index += 1;
-    real.apply_entry(membership(&[1, 2]));
-    real.apply(&[raise()]);
-    assert_eq!(real.state.as_ref().unwrap().alarms().len(), 1);
-    real.index += 1;
-    real.apply_entry(membership(&[1]));
-    real.apply(&[raise()]);
+    store.index += 1;
+    store.apply_entry(membership(&[1, 2]));
+    store.apply(&[raise()]);
+    assert_eq!(store.state.as_ref().unwrap().alarms().len(), 1);
+    store.index += 1;
+    store.apply_entry(membership(&[1]));
+    store.apply(&[raise()]);
     assert!(
-        real.state.as_ref().unwrap().alarms().is_empty(),
+        store.state.as_ref().unwrap().alarms().is_empty(),
         "an alarm applied after its member's removal is ignored"
     );
     assert!(
-        real.open().alarms().is_empty(),
+        store.open().alarms().is_empty(),
         "the alarm stays cleared after a restart, as on the other members"
     );
 }
 
 #[test]
 fn lease_expiry_does_not_revoke_later_lease_with_same_id() {
-    let mut real = Real::new();
+    let mut store = TestState::new();
     let grant = || Operation::LeaseGrant(pb::LeaseGrantRequest { id: 1, ttl: 10 });
     let end = |granted| Operation::LeaseRevoke(wire_pb::LeaseRevoke { id: 1, granted });
-    let granted = |real: &Real| {
-        real.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted)
+    let granted = |store: &TestState| {
+        store.state.as_ref().unwrap().leases().first().map(|((_, granted), ..)| *granted)
     };
-    real.apply(&[grant()]);
-    let first = granted(&real).unwrap();
-    real.apply(&[end(first)]);
-    assert_eq!(granted(&real), None);
-    real.apply(&[grant()]);
-    real.open();
+    store.apply(&[grant()]);
+    let first = granted(&store).unwrap();
+    store.apply(&[end(first)]);
+    assert_eq!(granted(&store), None);
+    store.apply(&[grant()]);
+    store.open();
     assert_eq!(
-        real.apply(&[end(first)]),
+        store.apply(&[end(first)]),
         [Err(Error::LeaseNotFound)],
         "a duplicate expiry of the first grant is rejected"
     );
-    let second = granted(&real).unwrap();
+    let second = granted(&store).unwrap();
     assert_ne!(first, second);
     assert_eq!(
-        real.apply(&[end(0)]),
+        store.apply(&[end(0)]),
         [Ok("()".to_owned())],
         "a client's revoke matches any grant of the ID"
     );

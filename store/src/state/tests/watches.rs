@@ -9,8 +9,8 @@ use crate::watch::Watch;
 
 #[test]
 fn live_watch_loses_no_events_to_compaction() {
-    let mut real = Real::new();
-    let state = real.state.clone().unwrap();
+    let mut store = TestState::new();
+    let state = store.state.clone().unwrap();
     let watch = |start_revision| {
         let request = pb::WatchCreateRequest {
             key: "a".into(),
@@ -20,16 +20,16 @@ fn live_watch_loses_no_events_to_compaction() {
         };
         Watch::new(state.clone(), &request)
     };
-    let mut follower = watch(0);
+    let mut live_watch = watch(0);
     let put = || Operation::Put(pb::PutRequest { key: "a".into(), ..Default::default() });
     let newest = 4;
     let compact = Operation::Compact(pb::CompactionRequest { revision: newest, physical: false });
     for operation in [put(), put(), put(), compact] {
-        real.apply(&[operation]);
+        store.apply(&[operation]);
     }
     assert_eq!((state.current_revision(), state.compacted()), (newest, newest));
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let batch = runtime.block_on(follower.read()).unwrap();
+    let batch = runtime.block_on(live_watch.read()).unwrap();
     assert!(!batch.canceled, "{}", batch.cancel_reason);
     assert_eq!(
         batch
@@ -57,15 +57,15 @@ fn live_watch_loses_no_events_to_compaction() {
 
 #[test]
 fn standalone_watch_is_woken_only_by_its_own_keys() {
-    let mut real = Real::new();
-    let state = real.state.clone().unwrap();
+    let mut store = TestState::new();
+    let state = store.state.clone().unwrap();
     let mut watch = Watch::new(
         state.clone(),
         &pb::WatchCreateRequest { key: "own".into(), ..Default::default() },
     );
     let mut is_ready_after = |key: &'static str| {
-        real.apply(&[Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })]);
-        state.announce();
+        store.apply(&[Operation::Put(pb::PutRequest { key: key.into(), ..Default::default() })]);
+        state.notify_subscribers();
         watch.ready().now_or_never().is_some()
     };
     assert_eq!(["other", "other", "own"].map(&mut is_ready_after), [false, false, true]);

@@ -61,7 +61,7 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
     let vote = Vote { leader_id: log_id.leader_id, committed: true };
     let mut outgoing = Outgoing::new(&forge(&root.join("forged"), log_id)?, Some(&vote))?;
     let parts =
-        std::iter::from_fn(|| outgoing.part().transpose()).collect::<Result<Vec<_>, _>>()?;
+        std::iter::from_fn(|| outgoing.next_chunk().transpose()).collect::<Result<Vec<_>, _>>()?;
     let connector =
         Connector::over(Arc::new(Dialer { network: cluster.network.clone(), member: leader }));
     let answer = cluster.call(leader, |_| async move {
@@ -137,7 +137,7 @@ pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Resu
     cluster.write(leader, "key", 20)?;
     let handle = cluster.at(leader)?;
     cluster.wait("purge of the changes", |_| {
-        handle.log_begin().ok().filter(|begin| *begin > changed)
+        handle.first_log_index().ok().filter(|begin| *begin > changed)
     })?;
     ensure!(
         cluster.synced(follower) == last,

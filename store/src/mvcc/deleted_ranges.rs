@@ -9,16 +9,16 @@ use super::range::{KeyRange, RangeEnd};
 
 /// Non-overlapping intervals, by their first key.
 #[derive(Debug, Default)]
-pub struct Removed(BTreeMap<Bytes, End>);
+pub struct DeletedRanges(BTreeMap<Bytes, End>);
 
-/// An exclusive upper bound. `Never` sorts last.
+/// An exclusive upper bound. `Unbounded` sorts last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum End {
     Before(Bytes),
-    Never,
+    Unbounded,
 }
 
-impl Removed {
+impl DeletedRanges {
     /// Adds an interval and merges it with any that it overlaps.
     pub fn add(&mut self, KeyRange { start, end }: KeyRange) {
         let end = match end {
@@ -26,31 +26,31 @@ impl Removed {
             RangeEnd::Single => End::Before([start.as_ref(), b"\0"].concat().into()),
             RangeEnd::Before(end) if end <= start => return,
             RangeEnd::Before(end) => End::Before(end),
-            RangeEnd::Unbounded => End::Never,
+            RangeEnd::Unbounded => End::Unbounded,
         };
-        self.join(start, end);
+        self.merge(start, end);
     }
 
     /// Adds all intervals of `others`.
     pub fn add_all(&mut self, others: Self) {
-        others.0.into_iter().for_each(|(start, end)| self.join(start, end));
+        others.0.into_iter().for_each(|(start, end)| self.merge(start, end));
     }
 
     /// Whether a key is removed.
     pub fn contains(&self, key: &Bytes) -> bool {
-        self.0.range::<Bytes, _>(..=key).next_back().is_some_and(|(_, end)| end.is_behind(key))
+        self.0.range::<Bytes, _>(..=key).next_back().is_some_and(|(_, end)| end.is_after(key))
     }
 
-    fn join(&mut self, mut start: Bytes, mut end: End) {
-        if let Some((first, before)) = self.0.range::<Bytes, _>(..=&start).next_back()
-            && before.is_behind(&start)
+    fn merge(&mut self, mut start: Bytes, mut end: End) {
+        if let Some((first, previous_end)) = self.0.range::<Bytes, _>(..=&start).next_back()
+            && previous_end.is_after(&start)
         {
             start = first.clone();
         }
-        while let Some((first, met)) = self.0.range::<Bytes, _>(&start..).next()
-            && (*first == start || end.is_behind(first))
+        while let Some((first, overlapping_end)) = self.0.range::<Bytes, _>(&start..).next()
+            && (*first == start || end.is_after(first))
         {
-            end = end.max(met.clone());
+            end = end.max(overlapping_end.clone());
             let first = first.clone();
             self.0.remove(&first);
         }
@@ -59,10 +59,10 @@ impl Removed {
 }
 
 impl End {
-    fn is_behind(&self, key: &Bytes) -> bool {
+    fn is_after(&self, key: &Bytes) -> bool {
         match self {
             Self::Before(end) => key < end,
-            Self::Never => true,
+            Self::Unbounded => true,
         }
     }
 }
@@ -73,15 +73,15 @@ mod tests {
 
     #[test]
     fn overlapping_intervals_are_merged() {
-        let removed = |ranges: &[(&'static str, &'static str)]| {
-            let mut removed = Removed::default();
+        let deleted = |ranges: &[(&'static str, &'static str)]| {
+            let mut deleted = DeletedRanges::default();
             for (key, end) in ranges {
-                removed.add(KeyRange::new(&(*key).into(), &(*end).into()));
+                deleted.add(KeyRange::new(&(*key).into(), &(*end).into()));
             }
-            removed
+            deleted
         };
         let check = |ranges: &[(&'static str, &'static str)], inside: &str, number: usize| {
-            let all = removed(ranges);
+            let all = deleted(ranges);
             let found: String = "abcdefgh"
                 .chars()
                 .filter(|key| all.contains(&Bytes::from(key.to_string())))
@@ -94,8 +94,8 @@ mod tests {
         check(&[("b", "c"), ("d", "e"), ("f", "g"), ("a", "h")], "abcdefg", 1);
         check(&[("f", "\0"), ("g", ""), ("a", "b")], "afgh", 2);
         check(&[("d", "b")], "", 0);
-        let mut both = removed(&[("a", "c")]);
-        both.add_all(removed(&[("b", "e"), ("g", "")]));
+        let mut both = deleted(&[("a", "c")]);
+        both.add_all(deleted(&[("b", "e"), ("g", "")]));
         assert_eq!(both.0.len(), 2);
         assert!(both.contains(&"d".into()) && !both.contains(&"e".into()));
     }
