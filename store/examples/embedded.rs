@@ -20,9 +20,9 @@ async fn main() -> anyhow::Result<()> {
     store
         .put(pb::PutRequest { key: "greeting".into(), value: "hello".into(), ..Default::default() })
         .await?;
-    let found =
+    let range =
         store.range(pb::RangeRequest { key: "greeting".into(), ..Default::default() }).await?;
-    println!("{:?}", found.kvs);
+    println!("{:?}", range.kvs);
     println!("{:?}", watch.recv().await.map(|response| response.events));
     store.shutdown().await;
     Ok(())

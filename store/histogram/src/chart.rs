@@ -28,8 +28,8 @@ impl fmt::Display for AsciiChart {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (name, histogram) in &self.rows {
             write!(formatter, "{name}:")?;
-            for (least, seen) in histogram.sizes().filter(|(_, seen)| *seen > 0) {
-                write!(formatter, " {least}+ {seen}")?;
+            for (lower_bound, count) in histogram.sizes().filter(|(_, count)| *count > 0) {
+                write!(formatter, " {lower_bound}+ {count}")?;
             }
             writeln!(formatter)?;
         }
@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn chart_prints_one_line_per_histogram() {
         let mut histogram = Histogram::<()>::new();
-        [0, 3, 3, 9].into_iter().for_each(|number| histogram.record(number));
+        [0, 3, 3, 9].into_iter().for_each(|value| histogram.record(value));
         let chart = AsciiChart::new().add("sent", histogram).add("idle", Histogram::new());
         assert_eq!(chart.to_string(), "sent: 0+ 1 2+ 2 8+ 1\nidle:\n");
     }

@@ -19,8 +19,8 @@ const BUCKETS: usize = u64::BITS as usize + 1;
 /// here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    seen: [u64; BUCKETS],
-    beside: PhantomData<T>,
+    counts: [u64; BUCKETS],
+    user_data: PhantomData<T>,
 }
 
 impl<T> Default for Histogram<T> {
@@ -32,31 +32,31 @@ impl<T> Default for Histogram<T> {
 impl<T> Histogram<T> {
     #[must_use]
     pub const fn new() -> Self {
-        Self { seen: [0; BUCKETS], beside: PhantomData }
+        Self { counts: [0; BUCKETS], user_data: PhantomData }
     }
 
     /// Records one sample.
-    pub fn record(&mut self, number: u64) {
-        self.record_n(number, 1);
+    pub fn record(&mut self, value: u64) {
+        self.record_n(value, 1);
     }
 
     /// Records `times` samples of the same value.
-    pub fn record_n(&mut self, number: u64, times: u64) {
-        let bits = u64::BITS - number.leading_zeros();
-        if let Some(seen) = usize::try_from(bits).ok().and_then(|bits| self.seen.get_mut(bits)) {
-            *seen = seen.saturating_add(times);
+    pub fn record_n(&mut self, value: u64, times: u64) {
+        let bits = u64::BITS - value.leading_zeros();
+        if let Some(count) = usize::try_from(bits).ok().and_then(|bits| self.counts.get_mut(bits)) {
+            *count = count.saturating_add(times);
         }
     }
 
     /// The lower bound and count of each bucket.
     pub fn sizes(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        let least = std::iter::once(0).chain((0..u64::BITS).map(|bit| 1 << bit));
-        least.zip(self.seen.iter().copied())
+        let lower_bounds = std::iter::once(0).chain((0..u64::BITS).map(|bit| 1 << bit));
+        lower_bounds.zip(self.counts.iter().copied())
     }
 
     /// Computes the percentiles, each reported as the lower bound of its bucket.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
-        PercentileStats::of(self)
+        PercentileStats::from_histogram(self)
     }
 }

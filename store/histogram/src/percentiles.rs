@@ -22,27 +22,27 @@ pub struct PercentileStats {
 }
 
 impl PercentileStats {
-    pub(crate) fn of<T>(histogram: &Histogram<T>) -> Self {
-        let samples = histogram.sizes().fold(0_u64, |sum, (_, seen)| sum.saturating_add(seen));
-        let below = |thousandths: u128| {
-            let wanted = (u128::from(samples) * thousandths).div_ceil(1000);
+    pub(crate) fn from_histogram<T>(histogram: &Histogram<T>) -> Self {
+        let samples = histogram.sizes().fold(0_u64, |sum, (_, count)| sum.saturating_add(count));
+        let percentile = |thousandths: u128| {
+            let rank = (u128::from(samples) * thousandths).div_ceil(1000);
             let mut sum = 0;
-            let reached = histogram.sizes().find(|(_, seen)| {
-                sum += u128::from(*seen);
-                *seen > 0 && sum >= wanted
+            let bucket = histogram.sizes().find(|(_, count)| {
+                sum += u128::from(*count);
+                *count > 0 && sum >= rank
             });
-            reached.map_or(0, |(least, _)| least)
+            bucket.map_or(0, |(lower_bound, _)| lower_bound)
         };
         Self {
             samples,
-            p0_1: below(1),
-            p1: below(10),
-            p5: below(50),
-            p10: below(100),
-            p50: below(500),
-            p90: below(900),
-            p99: below(990),
-            p99_9: below(999),
+            p0_1: percentile(1),
+            p1: percentile(10),
+            p5: percentile(50),
+            p10: percentile(100),
+            p50: percentile(500),
+            p90: percentile(900),
+            p99: percentile(990),
+            p99_9: percentile(999),
         }
     }
 }

@@ -10,11 +10,11 @@ use crate::error::Error;
 
 impl Auth {
     /// Applies a change on behalf of a caller. A rejected change leaves the state unmodified.
-    pub fn change(&mut self, caller: &Caller, change: &Change) -> Result<(), Error> {
+    pub fn apply_change(&mut self, caller: &Caller, change: &Change) -> Result<(), Error> {
         if !matches!(change, Change::Token(_)) {
-            self.admin(caller)?;
+            self.check_admin(caller)?;
         }
-        let counted = match change {
+        let advances_revision = match change {
             Change::Enable(_) => self.enable().map(|()| false),
             Change::Disable(_) => Ok(std::mem::take(&mut self.enabled)),
             Change::UserAdd(request) => self.user_add(request).map(|()| true),
@@ -31,7 +31,7 @@ impl Auth {
             // Issuing a token does not advance the auth revision.
             Change::Token(_) => Ok(false),
         }?;
-        self.revision += u64::from(counted);
+        self.revision += u64::from(advances_revision);
         Ok(())
     }
 
@@ -75,9 +75,9 @@ impl Auth {
     }
 
     fn grant_role(&mut self, name: &str, role: &str) -> Result<bool, Error> {
-        let known = role == ROOT || self.roles.contains_key(role);
+        let role_exists = role == ROOT || self.roles.contains_key(role);
         let user = self.users.get_mut(name).ok_or(Error::UserNotFound)?;
-        if !known {
+        if !role_exists {
             return Err(Error::RoleNotFound);
         }
         Ok(user.roles.insert(role.to_owned()))
@@ -115,11 +115,11 @@ impl Auth {
 
     fn grant(&mut self, request: &pb::AuthRoleGrantPermissionRequest) -> Result<(), Error> {
         let permission = request.perm.as_ref().ok_or(Error::PermissionNotGiven)?;
-        if !Interval::is_sound(&permission.key, &permission.range_end) {
+        if !Interval::is_valid(&permission.key, &permission.range_end) {
             return Err(Error::InvalidAuthManagement);
         }
         let permissions = self.roles.get_mut(&request.name).ok_or(Error::RoleNotFound)?;
-        permissions.retain(|held| !same(held, &permission.key, &permission.range_end));
+        permissions.retain(|existing| !has_range(existing, &permission.key, &permission.range_end));
         permissions.push(permission.clone());
         permissions.sort_by(|left, right| {
             (&left.key, &left.range_end).cmp(&(&right.key, &right.range_end))
@@ -130,13 +130,13 @@ impl Auth {
     fn revoke(&mut self, request: &pb::AuthRoleRevokePermissionRequest) -> Result<(), Error> {
         let permissions = self.roles.get_mut(&request.role).ok_or(Error::RoleNotFound)?;
         let before = permissions.len();
-        permissions.retain(|held| !same(held, &request.key, &request.range_end));
+        permissions.retain(|existing| !has_range(existing, &request.key, &request.range_end));
         if permissions.len() == before { Err(Error::PermissionNotGranted) } else { Ok(()) }
     }
 }
 
-fn same(held: &authpb::Permission, key: &[u8], range_end: &[u8]) -> bool {
-    held.key == key && held.range_end == range_end
+fn has_range(existing: &authpb::Permission, key: &[u8], range_end: &[u8]) -> bool {
+    existing.key == key && existing.range_end == range_end
 }
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
 
     fn check(auth: &mut Auth, change: &Change, expected: Result<(), Error>) {
         let before = auth.clone();
-        assert_eq!(auth.change(&Caller::Trusted, change), expected, "{change:?}");
+        assert_eq!(auth.apply_change(&Caller::Trusted, change), expected, "{change:?}");
         assert!(
             expected.is_ok() || before == *auth,
             "a rejected change leaves the state unmodified"
@@ -193,8 +193,8 @@ mod tests {
         });
         check(&mut auth, &revoke, Err(Error::InvalidAuthManagement));
         check(&mut auth, &grant_role(ROOT, "r"), Ok(()));
-        let gone = Change::RoleDelete(pb::AuthRoleDeleteRequest { role: "r".into() });
-        check(&mut auth, &gone, Ok(()));
+        let delete_role = Change::RoleDelete(pb::AuthRoleDeleteRequest { role: "r".into() });
+        check(&mut auth, &delete_role, Ok(()));
         assert!(!auth.users[ROOT].roles.contains("r"), "deleting a role revokes it from its users");
         assert_eq!(Auth::decode(&auth.encode()).unwrap(), auth);
     }
@@ -244,10 +244,19 @@ mod tests {
         let revision = auth.revision;
         let user =
             |name: &str, revision| Caller::User { name: name.into(), revision: Some(revision) };
-        assert_eq!(auth.change(&Caller::Anonymous, &role_add("r")), Err(Error::UserEmpty));
-        assert_eq!(auth.change(&user("u", revision), &role_add("r")), Err(Error::PermissionDenied));
-        assert_eq!(auth.change(&user("x", revision), &role_add("r")), Err(Error::UserNotFound));
-        assert_eq!(auth.change(&user(ROOT, revision), &role_add("r")), Ok(()));
-        assert_eq!(auth.change(&user(ROOT, revision), &role_add("s")), Err(Error::AuthOldRevision));
+        assert_eq!(auth.apply_change(&Caller::Anonymous, &role_add("r")), Err(Error::UserEmpty));
+        assert_eq!(
+            auth.apply_change(&user("u", revision), &role_add("r")),
+            Err(Error::PermissionDenied)
+        );
+        assert_eq!(
+            auth.apply_change(&user("x", revision), &role_add("r")),
+            Err(Error::UserNotFound)
+        );
+        assert_eq!(auth.apply_change(&user(ROOT, revision), &role_add("r")), Ok(()));
+        assert_eq!(
+            auth.apply_change(&user(ROOT, revision), &role_add("s")),
+            Err(Error::AuthOldRevision)
+        );
     }
 }

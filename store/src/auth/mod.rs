@@ -47,7 +47,7 @@ impl Caller {
     /// The caller without its token's auth revision. The revision is checked only for key access;
     /// otherwise user and lease management would be rejected after every auth change.
     #[must_use]
-    pub fn by_name(&self) -> Self {
+    pub fn without_revision(&self) -> Self {
         match self {
             Self::User { name, .. } => Self::User { name: name.clone(), revision: None },
             other => other.clone(),
@@ -94,7 +94,7 @@ impl Auth {
 
     /// Deserializes the output of `encode`.
     pub fn decode(stored: &[u8]) -> Result<Self, prost::DecodeError> {
-        wire_pb::Auth::decode(stored).map(Self::of_message)
+        wire_pb::Auth::decode(stored).map(Self::from_message)
     }
 
     /// Converts the state to protobuf, using etcd's user and role messages.
@@ -120,7 +120,7 @@ impl Auth {
 
     /// The inverse of `to_message`.
     #[must_use]
-    pub fn of_message(stored: wire_pb::Auth) -> Self {
+    pub fn from_message(stored: wire_pb::Auth) -> Self {
         let text = |bytes: &bytes::Bytes| String::from_utf8_lossy(bytes).into_owned();
         let user = |user: authpb::User| {
             let no_password = user.options.is_some_and(|options| options.no_password);
@@ -140,7 +140,7 @@ impl Auth {
     }
 
     /// Checks that the caller may perform administrative operations.
-    pub fn admin(&self, caller: &Caller) -> Result<(), Error> {
+    pub fn check_admin(&self, caller: &Caller) -> Result<(), Error> {
         match self.user(caller) {
             Ok(None) => Ok(()),
             Ok(Some(user)) if user.roles.contains(ROOT) => Ok(()),
@@ -152,7 +152,7 @@ impl Auth {
     }
 
     /// Rejects anonymous callers if auth is enabled.
-    pub fn is_known(&self, caller: &Caller) -> Result<(), Error> {
+    pub fn check_authenticated(&self, caller: &Caller) -> Result<(), Error> {
         if self.enabled && *caller == Caller::Anonymous { Err(Error::UserEmpty) } else { Ok(()) }
     }
 
@@ -174,7 +174,7 @@ impl Auth {
     }
 
     /// The hash to verify a user's password against.
-    pub fn password_of(&self, name: &str) -> Result<&str, Error> {
+    pub fn password_hash(&self, name: &str) -> Result<&str, Error> {
         if !self.enabled {
             return Err(Error::AuthNotEnabled);
         }

@@ -11,7 +11,7 @@ use crate::error::Error;
 /// A half-open key range, optionally without an upper bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interval {
-    begin: Bytes,
+    start: Bytes,
     end: Option<Bytes>,
 }
 
@@ -26,29 +26,29 @@ impl Interval {
             [0] => None,
             _ => Some(range_end.clone()),
         };
-        Self { begin: key.clone(), end }
+        Self { start: key.clone(), end }
     }
 
     /// Whether the range is valid in a permission: neither the key nor the range is empty.
     #[must_use]
-    pub fn is_sound(key: &Bytes, range_end: &Bytes) -> bool {
+    pub fn is_valid(key: &Bytes, range_end: &Bytes) -> bool {
         let interval = Self::new(key, range_end);
-        !key.is_empty() && interval.end.is_none_or(|end| interval.begin < end)
+        !key.is_empty() && interval.end.is_none_or(|end| interval.start < end)
     }
 }
 
-/// Whether the union of the `granted` ranges covers the `wanted` range.
-fn covered(mut granted: Vec<Interval>, wanted: &Interval) -> bool {
-    granted.sort_by(|left, right| left.begin.cmp(&right.begin));
-    let mut reached = wanted.begin.clone();
+/// Whether the union of the `granted` ranges covers the `requested` range.
+fn is_covered(mut granted: Vec<Interval>, requested: &Interval) -> bool {
+    granted.sort_by(|left, right| left.start.cmp(&right.start));
+    let mut covered_until = requested.start.clone();
     for interval in granted {
-        if interval.begin > reached {
+        if interval.start > covered_until {
             break;
         }
-        match (interval.end, &wanted.end) {
+        match (interval.end, &requested.end) {
             (None, _) => return true,
-            (Some(end), Some(wanted)) if end >= *wanted => return true,
-            (Some(end), _) => reached = reached.max(end),
+            (Some(end), Some(requested)) if end >= *requested => return true,
+            (Some(end), _) => covered_until = covered_until.max(end),
         }
     }
     false
@@ -61,7 +61,7 @@ enum Access {
 }
 
 impl Auth {
-    fn keys(
+    fn check_range(
         &self,
         user: Option<&User>,
         access: Access,
@@ -77,11 +77,12 @@ impl Auth {
             Ok(Type::Readwrite) => true,
             Err(_) => false,
         };
-        let held =
+        let permissions =
             user.roles.iter().filter_map(|role| self.roles.get(role)).flatten().filter(allows);
-        let granted =
-            held.map(|permission| Interval::new(&permission.key, &permission.range_end)).collect();
-        if covered(granted, &Interval::new(key, range_end)) {
+        let granted = permissions
+            .map(|permission| Interval::new(&permission.key, &permission.range_end))
+            .collect();
+        if is_covered(granted, &Interval::new(key, range_end)) {
             Ok(())
         } else {
             Err(Error::PermissionDenied)
@@ -89,43 +90,62 @@ impl Auth {
     }
 
     /// Whether a caller may read keys.
-    pub fn read(&self, caller: &Caller, key: &Bytes, range_end: &Bytes) -> Result<(), Error> {
-        self.keys(self.user(caller)?, Access::Read, key, range_end)
+    pub fn authorize_read(
+        &self,
+        caller: &Caller,
+        key: &Bytes,
+        range_end: &Bytes,
+    ) -> Result<(), Error> {
+        self.check_range(self.user(caller)?, Access::Read, key, range_end)
     }
 
     /// Whether a caller may write one key.
-    pub fn write(&self, caller: &Caller, key: &Bytes) -> Result<(), Error> {
-        self.keys(self.user(caller)?, Access::Write, key, &Bytes::new())
+    pub fn authorize_write(&self, caller: &Caller, key: &Bytes) -> Result<(), Error> {
+        self.check_range(self.user(caller)?, Access::Write, key, &Bytes::new())
     }
 
     /// Authorizes a put. `prev_kv` also requires read access.
-    pub fn put(&self, caller: &Caller, request: &pb::PutRequest) -> Result<(), Error> {
-        self.write(caller, &request.key)?;
-        if request.prev_kv { self.read(caller, &request.key, &Bytes::new()) } else { Ok(()) }
+    pub fn authorize_put(&self, caller: &Caller, request: &pb::PutRequest) -> Result<(), Error> {
+        self.authorize_write(caller, &request.key)?;
+        if request.prev_kv {
+            self.authorize_read(caller, &request.key, &Bytes::new())
+        } else {
+            Ok(())
+        }
     }
 
     /// Authorizes a delete. `prev_kv` also requires read access.
-    pub fn delete(&self, caller: &Caller, request: &pb::DeleteRangeRequest) -> Result<(), Error> {
-        self.keys(self.user(caller)?, Access::Write, &request.key, &request.range_end)?;
-        if request.prev_kv { self.read(caller, &request.key, &request.range_end) } else { Ok(()) }
+    pub fn authorize_delete(
+        &self,
+        caller: &Caller,
+        request: &pb::DeleteRangeRequest,
+    ) -> Result<(), Error> {
+        self.check_range(self.user(caller)?, Access::Write, &request.key, &request.range_end)?;
+        if request.prev_kv {
+            self.authorize_read(caller, &request.key, &request.range_end)
+        } else {
+            Ok(())
+        }
     }
 
     /// Authorizes a transaction's comparisons and both of its branches.
-    pub fn txn(&self, caller: &Caller, request: &pb::TxnRequest) -> Result<(), Error> {
+    pub fn authorize_txn(&self, caller: &Caller, request: &pb::TxnRequest) -> Result<(), Error> {
         if self.user(caller)?.is_none() {
             return Ok(());
         }
         for condition in &request.compare {
-            self.read(caller, &condition.key, &condition.range_end)?;
+            self.authorize_read(caller, &condition.key, &condition.range_end)?;
         }
         for operation in request.success.iter().chain(&request.failure) {
             match &operation.request {
                 Some(Request::RequestRange(nested)) => {
-                    self.read(caller, &nested.key, &nested.range_end)?
+                    self.authorize_read(caller, &nested.key, &nested.range_end)?
                 }
-                Some(Request::RequestPut(nested)) => self.put(caller, nested)?,
-                Some(Request::RequestDeleteRange(nested)) => self.delete(caller, nested)?,
-                Some(Request::RequestTxn(nested)) => self.txn(caller, nested)?,
+                Some(Request::RequestPut(nested)) => self.authorize_put(caller, nested)?,
+                Some(Request::RequestDeleteRange(nested)) => {
+                    self.authorize_delete(caller, nested)?
+                }
+                Some(Request::RequestTxn(nested)) => self.authorize_txn(caller, nested)?,
                 None => {}
             }
         }
@@ -162,7 +182,7 @@ mod tests {
                      key: &'static str,
                      end: &'static str,
                      allowed: bool| {
-            let result = auth(permissions).read(&caller("u"), &key.into(), &end.into());
+            let result = auth(permissions).authorize_read(&caller("u"), &key.into(), &end.into());
             assert_eq!(result.is_ok(), allowed, "{permissions:?} for {key}..{end}");
         };
         check(&[(Type::Read, "a", "")], "a", "", true);
@@ -181,16 +201,19 @@ mod tests {
     #[test]
     fn identity_checks_are_independent_of_key_permission_checks() {
         let auth = auth(&[]);
-        let read = |caller: &Caller| auth.read(caller, &"k".into(), &"".into());
+        let read = |caller: &Caller| auth.authorize_read(caller, &"k".into(), &"".into());
         let old = Caller::User { name: ROOT.into(), revision: Some(0) };
-        assert_eq!((read(&old), auth.admin(&old.by_name())), (Err(Error::AuthOldRevision), Ok(())));
-        let stranger = caller("nobody");
         assert_eq!(
-            (read(&stranger), auth.admin(&stranger)),
+            (read(&old), auth.check_admin(&old.without_revision())),
+            (Err(Error::AuthOldRevision), Ok(()))
+        );
+        let unknown_user = caller("nobody");
+        assert_eq!(
+            (read(&unknown_user), auth.check_admin(&unknown_user)),
             (Err(Error::PermissionDenied), Err(Error::UserNotFound))
         );
         assert_eq!(
-            (auth.is_known(&old), auth.is_known(&Caller::Anonymous)),
+            (auth.check_authenticated(&old), auth.check_authenticated(&Caller::Anonymous)),
             (Ok(()), Err(Error::UserEmpty))
         );
     }
@@ -208,8 +231,8 @@ mod tests {
         };
         let check = |failure: pb::RequestOp, allowed: bool| {
             let request = pb::TxnRequest { failure: vec![failure], ..Default::default() };
-            assert_eq!(auth.txn(&caller("u"), &request).is_ok(), allowed, "{request:?}");
-            assert!(auth.txn(&caller("root"), &request).is_ok());
+            assert_eq!(auth.authorize_txn(&caller("u"), &request).is_ok(), allowed, "{request:?}");
+            assert!(auth.authorize_txn(&caller("root"), &request).is_ok());
         };
         check(put("b", false), true);
         check(put("b", true), false);
@@ -237,7 +260,10 @@ mod tests {
             "r".into(),
             vec![authpb::Permission { perm_type: 3, key: "a".into(), range_end: "".into() }],
         );
-        assert_eq!(auth.read(&caller("u"), &"a".into(), &"".into()), Err(Error::PermissionDenied));
-        assert_eq!(auth.write(&caller("u"), &"a".into()), Err(Error::PermissionDenied));
+        assert_eq!(
+            auth.authorize_read(&caller("u"), &"a".into(), &"".into()),
+            Err(Error::PermissionDenied)
+        );
+        assert_eq!(auth.authorize_write(&caller("u"), &"a".into()), Err(Error::PermissionDenied));
     }
 }

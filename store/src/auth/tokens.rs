@@ -22,7 +22,7 @@ use crate::error::Error;
 /// Idle lifetime of a simple token; etcd's default.
 const SIMPLE_TTL: Duration = Duration::from_secs(300);
 /// Number of random characters in a simple token.
-const LETTERS: usize = 16;
+const RANDOM_CHARS: usize = 16;
 /// Maximum number of stored simple tokens. The least recently used is evicted first.
 const TOKENS_MAX: usize = 10_000;
 
@@ -36,7 +36,7 @@ pub enum Tokens {
 
 impl Default for Tokens {
     fn default() -> Self {
-        Self::Simple(Simple { ttl: SIMPLE_TTL, known: Mutex::default() })
+        Self::Simple(Simple { ttl: SIMPLE_TTL, entries: Mutex::default() })
     }
 }
 
@@ -62,14 +62,16 @@ impl Tokens {
     pub fn new(option: &str, simple_ttl: Duration) -> Result<Self, TokenError> {
         let mut parts = option.split(',');
         match parts.next().unwrap_or_default() {
-            "" | "simple" => Ok(Self::Simple(Simple { ttl: simple_ttl, known: Mutex::default() })),
+            "" | "simple" => {
+                Ok(Self::Simple(Simple { ttl: simple_ttl, entries: Mutex::default() }))
+            }
             "jwt" => Jwt::new(parts).map(|jwt| Self::Jwt(Box::new(jwt))),
             other => Err(TokenError::Option(format!("unknown token type {other:?}"))),
         }
     }
 
     /// Issues a token. A simple token is valid only after it has been replicated to the members.
-    pub fn make(
+    pub fn issue(
         &self,
         user: &str,
         revision: u64,
@@ -78,32 +80,35 @@ impl Tokens {
     ) -> Result<String, Error> {
         match self {
             Self::Simple(_) => {
-                let letters: String =
-                    rand::rng().sample_iter(Alphabetic).take(LETTERS).map(char::from).collect();
-                Ok(format!("{letters}.{index}"))
+                let random: String = rand::rng()
+                    .sample_iter(Alphabetic)
+                    .take(RANDOM_CHARS)
+                    .map(char::from)
+                    .collect();
+                Ok(format!("{random}.{index}"))
             }
-            Self::Jwt(jwt) => jwt.make(user, revision, now_unix),
+            Self::Jwt(jwt) => jwt.issue(user, revision, now_unix),
         }
     }
 
     /// Whether tokens must be replicated to the members.
     #[must_use]
-    pub fn are_remembered(&self) -> bool {
+    pub fn needs_replication(&self) -> bool {
         matches!(self, Self::Simple(_))
     }
 
     /// Stores a simple token. Does nothing for JWTs.
-    pub fn remember(&self, user: &str, token: &str, now: Instant) {
+    pub fn store(&self, user: &str, token: &str, now: Instant) {
         if let Self::Simple(simple) = self {
-            simple.remember(user, token, now);
+            simple.store(user, token, now);
         }
     }
 
     /// Invalidates the simple tokens of `user`, or of all users if `None`.
-    pub fn forget(&self, user: Option<&str>) {
+    pub fn invalidate(&self, user: Option<&str>) {
         if let Self::Simple(simple) = self {
             simple
-                .known
+                .entries
                 .lock()
                 .retain(|_, (name, _)| user.is_some_and(|user| name.as_ref() != user));
         }
@@ -111,10 +116,10 @@ impl Tokens {
 
     /// Verifies a token and returns its user. A simple token carries no auth revision, so the
     /// current permissions apply.
-    pub fn read(&self, token: &str, now: Instant) -> Result<Caller, Error> {
+    pub fn verify(&self, token: &str, now: Instant) -> Result<Caller, Error> {
         match self {
-            Self::Simple(simple) => simple.read(token, now),
-            Self::Jwt(jwt) => jwt.read(token),
+            Self::Simple(simple) => simple.verify(token, now),
+            Self::Jwt(jwt) => jwt.verify(token),
         }
     }
 
@@ -132,8 +137,10 @@ impl Tokens {
             // may also come from a member that is ahead. Disabling auth does advance it.
             Self::Jwt(jwt) => {
                 matches!(
-                    jwt.read(token),
-                    Ok(Caller::User { revision: Some(made), .. }) if made >= revision,
+                    jwt.verify(token),
+                    Ok(
+                        Caller::User { revision: Some(issued_revision), .. }
+                    ) if issued_revision >= revision,
                 )
             }
         }
@@ -143,33 +150,35 @@ impl Tokens {
 /// Stored simple tokens, with their users and expiry times.
 pub struct Simple {
     ttl: Duration,
-    known: Mutex<HashMap<String, (Arc<str>, Instant)>>,
+    entries: Mutex<HashMap<String, (Arc<str>, Instant)>>,
 }
 
 impl Simple {
-    fn remember(&self, user: &str, token: &str, now: Instant) {
-        let mut known = self.known.lock();
-        if known.len() >= TOKENS_MAX {
-            known.retain(|_, (_, until)| *until > now);
+    fn store(&self, user: &str, token: &str, now: Instant) {
+        let mut entries = self.entries.lock();
+        if entries.len() >= TOKENS_MAX {
+            entries.retain(|_, (_, expires_at)| *expires_at > now);
         }
-        if known.len() >= TOKENS_MAX
-            && let Some(oldest) =
-                known.iter().min_by_key(|(_, (_, until))| *until).map(|(token, _)| token.clone())
+        if entries.len() >= TOKENS_MAX
+            && let Some(oldest) = entries
+                .iter()
+                .min_by_key(|(_, (_, expires_at))| *expires_at)
+                .map(|(token, _)| token.clone())
         {
-            known.remove(&oldest);
+            entries.remove(&oldest);
         }
-        known.insert(token.to_owned(), (Arc::from(user), now + self.ttl));
+        entries.insert(token.to_owned(), (Arc::from(user), now + self.ttl));
     }
 
-    fn read(&self, token: &str, now: Instant) -> Result<Caller, Error> {
-        let mut known = self.known.lock();
-        match known.get_mut(token) {
-            Some((user, until)) if *until > now => {
-                *until = now + self.ttl;
+    fn verify(&self, token: &str, now: Instant) -> Result<Caller, Error> {
+        let mut entries = self.entries.lock();
+        match entries.get_mut(token) {
+            Some((user, expires_at)) if *expires_at > now => {
+                *expires_at = now + self.ttl;
                 Ok(Caller::User { name: user.clone(), revision: None })
             }
             _ => {
-                known.remove(token);
+                entries.remove(token);
                 Err(Error::InvalidAuthToken)
             }
         }
@@ -179,8 +188,8 @@ impl Simple {
 /// Signs and verifies JWTs.
 pub struct Jwt {
     algorithm: Algorithm,
-    sign: Option<EncodingKey>,
-    verify: DecodingKey,
+    encoding_key: Option<EncodingKey>,
+    decoding_key: DecodingKey,
     ttl: Duration,
 }
 
@@ -200,7 +209,7 @@ impl Jwt {
             })?;
             values.insert(key, value);
         }
-        let missing = |what: &str| TokenError::Option(format!("{what} is missing"));
+        let missing = |name: &str| TokenError::Option(format!("{name} is missing"));
         let method = values.get("sign-method").ok_or_else(|| missing("sign-method"))?;
         let algorithm: Algorithm = method
             .parse()
@@ -214,42 +223,43 @@ impl Jwt {
         if is_symmetric(algorithm) {
             // The secret allows impersonating any user, so it must not be a public key or empty.
             let path = private.ok_or_else(|| missing("priv-key"))?;
-            let secret = read(path)?;
+            let secret = read_key_file(path)?;
             if secret.is_empty() {
                 return Err(TokenError::Key {
                     path: path.to_owned(),
                     reason: "the file is empty".to_owned(),
                 });
             }
-            let sign = EncodingKey::from_secret(&secret);
-            let verify = DecodingKey::from_secret(&secret);
-            return Ok(Self { algorithm, sign: Some(sign), verify, ttl });
+            let encoding_key = EncodingKey::from_secret(&secret);
+            let decoding_key = DecodingKey::from_secret(&secret);
+            return Ok(Self { algorithm, encoding_key: Some(encoding_key), decoding_key, ttl });
         }
-        let sign = private.map(|path| signing_key(algorithm, path)).transpose()?;
-        let verify = match (public, private) {
+        let encoding_key = private.map(|path| signing_key(algorithm, path)).transpose()?;
+        let decoding_key = match (public, private) {
             (Some(path), _) => verifying_key(algorithm, path)?,
-            (None, Some(path)) => public_half(algorithm, path)?,
+            (None, Some(path)) => derive_verifying_key(algorithm, path)?,
             (None, None) => return Err(missing("priv-key or pub-key")),
         };
-        if let Some((sign, path)) = sign.as_ref().zip(private) {
-            try_out(algorithm, sign, &verify)
-                .map_err(|reason| TokenError::Key { path: path.to_owned(), reason })?;
+        if let Some((encoding_key, path)) = encoding_key.as_ref().zip(private) {
+            check_key_pair(algorithm, encoding_key, &decoding_key).map_err(|error| {
+                TokenError::Key { path: path.to_owned(), reason: error.to_string() }
+            })?;
         }
-        Ok(Self { algorithm, sign, verify, ttl })
+        Ok(Self { algorithm, encoding_key, decoding_key, ttl })
     }
 
-    fn make(&self, username: &str, revision: u64, now_unix: u64) -> Result<String, Error> {
-        let sign = self.sign.as_ref().ok_or(Error::AuthFailed)?;
+    fn issue(&self, username: &str, revision: u64, now_unix: u64) -> Result<String, Error> {
+        let encoding_key = self.encoding_key.as_ref().ok_or(Error::AuthFailed)?;
         let claims =
             Claims { username: username.to_owned(), revision, exp: now_unix + self.ttl.as_secs() };
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign)
+        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, encoding_key)
             .map_err(|_| Error::AuthFailed)
     }
 
-    fn read(&self, token: &str) -> Result<Caller, Error> {
+    fn verify(&self, token: &str) -> Result<Caller, Error> {
         let mut validation = Validation::new(self.algorithm);
         validation.leeway = 0;
-        let data = jsonwebtoken::decode::<Claims>(token, &self.verify, &validation)
+        let data = jsonwebtoken::decode::<Claims>(token, &self.decoding_key, &validation)
             .map_err(|_| Error::InvalidAuthToken)?;
         Ok(Caller::User { name: data.claims.username.into(), revision: Some(data.claims.revision) })
     }
@@ -259,13 +269,13 @@ fn is_symmetric(algorithm: Algorithm) -> bool {
     matches!(algorithm, Algorithm::HS256 | Algorithm::HS384 | Algorithm::HS512)
 }
 
-fn read(path: &str) -> Result<Vec<u8>, TokenError> {
+fn read_key_file(path: &str) -> Result<Vec<u8>, TokenError> {
     std::fs::read(Path::new(path))
         .map_err(|error| TokenError::Key { path: path.to_owned(), reason: error.to_string() })
 }
 
 fn signing_key(algorithm: Algorithm, path: &str) -> Result<EncodingKey, TokenError> {
-    let pem = read(path)?;
+    let pem = read_key_file(path)?;
     let key = match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => EncodingKey::from_ec_pem(&pem),
         Algorithm::EdDSA => EncodingKey::from_ed_pem(&pem),
@@ -275,7 +285,7 @@ fn signing_key(algorithm: Algorithm, path: &str) -> Result<EncodingKey, TokenErr
 }
 
 fn verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
-    let pem = read(path)?;
+    let pem = read_key_file(path)?;
     let key = match algorithm {
         Algorithm::ES256 | Algorithm::ES384 => DecodingKey::from_ec_pem(&pem),
         Algorithm::EdDSA => DecodingKey::from_ed_pem(&pem),
@@ -285,10 +295,10 @@ fn verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenE
 }
 
 /// Derives the verification key from a private key.
-fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
+fn derive_verifying_key(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenError> {
     let unusable = |reason: String| TokenError::Key { path: path.to_owned(), reason };
-    let private =
-        PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| unusable(error.to_string()))?;
+    let private = PrivateKeyDer::from_pem_slice(&read_key_file(path)?)
+        .map_err(|error| unusable(error.to_string()))?;
     let secret = private.secret_der();
     let on_curve = |curve: &'static signature::EcdsaSigningAlgorithm| {
         let pair = EcdsaKeyPair::from_pkcs8(curve, secret, &SystemRandom::new());
@@ -308,12 +318,15 @@ fn public_half(algorithm: Algorithm, path: &str) -> Result<DecodingKey, TokenErr
 }
 
 /// Checks that the keys form a pair. Otherwise a member would reject every token that it issues.
-fn try_out(algorithm: Algorithm, sign: &EncodingKey, verify: &DecodingKey) -> Result<(), String> {
-    let signed =
-        jsonwebtoken::crypto::sign(b"", sign, algorithm).map_err(|error| error.to_string())?;
-    let is_pair = jsonwebtoken::crypto::verify(&signed, b"", verify, algorithm)
-        .map_err(|error| error.to_string())?;
-    if is_pair { Ok(()) } else { Err("public and private keys don't match".to_owned()) }
+fn check_key_pair(
+    algorithm: Algorithm,
+    encoding_key: &EncodingKey,
+    decoding_key: &DecodingKey,
+) -> anyhow::Result<()> {
+    let signature = jsonwebtoken::crypto::sign(b"", encoding_key, algorithm)?;
+    let is_pair = jsonwebtoken::crypto::verify(&signature, b"", decoding_key, algorithm)?;
+    anyhow::ensure!(is_pair, "public and private keys don't match");
+    Ok(())
 }
 
 #[cfg(test)]
@@ -327,7 +340,7 @@ mod tests {
     fn simple_token_ttl_is_refreshed_on_use() {
         let tokens = Tokens::new("simple", TTL).unwrap();
         let now = Instant::now();
-        let token = tokens.make("u", 1, 7, 0).unwrap();
+        let token = tokens.issue("u", 1, 7, 0).unwrap();
         assert!(token.ends_with(".7"));
         assert!(
             tokens.is_ahead(&token, 6, 1)
@@ -335,18 +348,18 @@ mod tests {
                 && !tokens.is_ahead("letters", 0, 1)
         );
         assert_eq!(
-            tokens.read(&token, now),
+            tokens.verify(&token, now),
             Err(Error::InvalidAuthToken),
             "the token is not registered"
         );
-        tokens.remember("u", &token, now);
+        tokens.store("u", &token, now);
         let user = Caller::User { name: "u".into(), revision: None };
-        assert_eq!(tokens.read(&token, now + TTL / 2), Ok(user.clone()));
-        assert_eq!(tokens.read(&token, now + TTL), Ok(user));
-        assert_eq!(tokens.read(&token, now + 3 * TTL), Err(Error::InvalidAuthToken));
-        tokens.remember("u", &token, now);
-        tokens.forget(Some("u"));
-        assert_eq!(tokens.read(&token, now), Err(Error::InvalidAuthToken));
+        assert_eq!(tokens.verify(&token, now + TTL / 2), Ok(user.clone()));
+        assert_eq!(tokens.verify(&token, now + TTL), Ok(user));
+        assert_eq!(tokens.verify(&token, now + 3 * TTL), Err(Error::InvalidAuthToken));
+        tokens.store("u", &token, now);
+        tokens.invalidate(Some("u"));
+        assert_eq!(tokens.verify(&token, now), Err(Error::InvalidAuthToken));
     }
 
     #[test]
@@ -358,13 +371,13 @@ mod tests {
             Tokens::new(&format!("jwt,sign-method=HS256,priv-key={},ttl=10m", path.display()), TTL)
                 .unwrap();
         let far_ahead = 40_000_000_000;
-        let token = tokens.make("u", 4, 0, far_ahead).unwrap();
+        let token = tokens.issue("u", 4, 0, far_ahead).unwrap();
         assert_eq!(
-            tokens.read(&token, Instant::now()),
+            tokens.verify(&token, Instant::now()),
             Ok(Caller::User { name: "u".into(), revision: Some(4) })
         );
-        let old = tokens.make("u", 4, 0, 0).unwrap();
-        assert_eq!(tokens.read(&old, Instant::now()), Err(Error::InvalidAuthToken));
+        let old = tokens.issue("u", 4, 0, 0).unwrap();
+        assert_eq!(tokens.verify(&old, Instant::now()), Err(Error::InvalidAuthToken));
         assert!(
             tokens.is_ahead(&token, 0, 4)
                 && !tokens.is_ahead(&token, 0, 5)
@@ -389,23 +402,24 @@ mod tests {
             ("EdDSA", &rcgen::PKCS_ED25519),
         ];
         for (method, kind) in kinds {
-            let [own, other] = [kind, kind].map(|kind| rcgen::KeyPair::generate_for(kind).unwrap());
-            let alone = format!(
+            let [matching, other] =
+                [kind, kind].map(|kind| rcgen::KeyPair::generate_for(kind).unwrap());
+            let private_only = format!(
                 "jwt,sign-method={method},priv-key={}",
-                file("private", own.serialize_pem())
+                file("private", matching.serialize_pem())
             );
             let with = |name: &str, key: &rcgen::KeyPair| {
-                format!("{alone},pub-key={}", file(name, key.public_key_pem()))
+                format!("{private_only},pub-key={}", file(name, key.public_key_pem()))
             };
-            for option in [&alone, &with("own", &own)] {
+            for option in [&private_only, &with("own", &matching)] {
                 let tokens = Tokens::new(option, TTL).unwrap();
-                let token = tokens.make("u", 4, 0, 40_000_000_000).unwrap();
-                assert!(tokens.read(&token, Instant::now()).is_ok(), "{option}");
+                let token = tokens.issue("u", 4, 0, 40_000_000_000).unwrap();
+                assert!(tokens.verify(&token, Instant::now()).is_ok(), "{option}");
             }
-            let refused = Tokens::new(&with("other", &other), TTL).err().unwrap();
+            let rejected = Tokens::new(&with("other", &other), TTL).err().unwrap();
             assert!(
-                refused.to_string().ends_with("public and private keys don't match"),
-                "{refused}"
+                rejected.to_string().ends_with("public and private keys don't match"),
+                "{rejected}"
             );
         }
     }

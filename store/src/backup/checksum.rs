@@ -23,26 +23,26 @@ const TABLE: [u32; 256] = {
 
 /// Multiplies two polynomials modulo the CRC-32C polynomial. Values are bit-reversed: the highest
 /// bit is the coefficient of `x^0`.
-const fn product(left: u32, right: u32) -> u32 {
-    let mut sum = 0;
+const fn multiply(left: u32, right: u32) -> u32 {
+    let mut crc = 0;
     let mut shifted = right;
     let mut bit = 1 << 31;
     while bit != 0 {
         if left & bit != 0 {
-            sum ^= shifted;
+            crc ^= shifted;
         }
         shifted = if shifted & 1 == 1 { (shifted >> 1) ^ POLYNOMIAL } else { shifted >> 1 };
         bit >>= 1;
     }
-    sum
+    crc
 }
 
 /// Multipliers that advance a checksum over 1, 2, 4, ... zero bytes.
-const ZEROS: [u32; 32] = {
+const ZERO_MULTIPLIERS: [u32; 32] = {
     let mut zeros = [1 << (31 - 8); 32];
     let mut power = 1;
     while power < 32 {
-        zeros[power] = product(zeros[power - 1], zeros[power - 1]);
+        zeros[power] = multiply(zeros[power - 1], zeros[power - 1]);
         power += 1;
     }
     zeros
@@ -60,30 +60,31 @@ impl Default for Crc32c {
 impl Crc32c {
     /// Computes the checksum of `bytes`.
     #[must_use]
-    pub fn of(bytes: &[u8]) -> u32 {
-        let mut sum = Self::default();
-        sum.add(bytes);
-        sum.finish()
+    pub fn checksum(bytes: &[u8]) -> u32 {
+        let mut crc = Self::default();
+        crc.update(bytes);
+        crc.finish()
     }
 
     /// Resumes from the checksum of the preceding data.
     #[must_use]
-    pub fn after(sum: u32) -> Self {
-        Self(!sum)
+    pub fn resume(crc: u32) -> Self {
+        Self(!crc)
     }
 
     /// Updates the checksum with `bytes`.
-    pub fn add(&mut self, bytes: &[u8]) {
+    pub fn update(&mut self, bytes: &[u8]) {
         self.0 = bytes
             .iter()
-            .fold(self.0, |sum, byte| (sum >> 8) ^ TABLE[usize::from(sum as u8 ^ byte)]);
+            .fold(self.0, |crc, byte| (crc >> 8) ^ TABLE[usize::from(crc as u8 ^ byte)]);
     }
 
     /// Appends data given only its checksum and length, like zlib's `crc32_combine`.
-    pub fn add_summed(&mut self, sum: u32, length: u32) {
-        let powers = ZEROS.iter().enumerate().filter(|(power, _)| (length >> power) & 1 == 1);
-        let before = powers.fold(self.finish(), |sum, (_, zeros)| product(*zeros, sum));
-        *self = Self::after(before ^ sum);
+    pub fn combine(&mut self, crc: u32, length: u32) {
+        let powers =
+            ZERO_MULTIPLIERS.iter().enumerate().filter(|(power, _)| (length >> power) & 1 == 1);
+        let before = powers.fold(self.finish(), |crc, (_, zeros)| multiply(*zeros, crc));
+        *self = Self::resume(before ^ crc);
     }
 
     /// Returns the checksum of the data so far.
@@ -102,13 +103,13 @@ mod tests {
     /// 32 zero bytes.
     #[test]
     fn checksum_matches_crc32c_test_vectors() {
-        let of = |parts: &[&[u8]]| {
-            let mut sum = Crc32c::default();
-            parts.iter().for_each(|part| sum.add(part));
-            sum.finish()
+        let checksum = |parts: &[&[u8]]| {
+            let mut crc = Crc32c::default();
+            parts.iter().for_each(|part| crc.update(part));
+            crc.finish()
         };
-        assert_eq!(of(&[b"1234", b"56789"]), 0xe306_9283);
-        assert_eq!(of(&[&[0; 32]]), 0x8a91_36aa);
+        assert_eq!(checksum(&[b"1234", b"56789"]), 0xe306_9283);
+        assert_eq!(checksum(&[&[0; 32]]), 0x8a91_36aa);
     }
 
     #[test]
@@ -116,10 +117,10 @@ mod tests {
         let bytes: Vec<u8> = (0..1000_u32).map(|number| (number * 7) as u8).collect();
         for middle in [0, 1, 8, 257, 999, 1000] {
             let (before, after) = bytes.split_at(middle);
-            let mut sum = Crc32c::default();
-            sum.add(before);
-            sum.add_summed(Crc32c::of(after), u32::try_from(after.len()).unwrap());
-            assert_eq!(sum.finish(), Crc32c::of(&bytes), "{middle}");
+            let mut crc = Crc32c::default();
+            crc.update(before);
+            crc.combine(Crc32c::checksum(after), u32::try_from(after.len()).unwrap());
+            assert_eq!(crc.finish(), Crc32c::checksum(&bytes), "{middle}");
         }
     }
 }

@@ -24,13 +24,13 @@ use crate::state::store::State;
 use crate::state::{keys, operations};
 
 /// Maximum number of attempts if a compaction occurs during hashing.
-const TRIES_MAX: u32 = 10;
+const ATTEMPTS_MAX: u32 = 10;
 /// Number of cached hashes, as in etcd.
-const REMEMBERED_MAX: usize = 10;
+const CACHED_MAX: usize = 10;
 
 /// A hash of the key history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hashed {
+pub struct KvHash {
     /// The CRC-32C checksum.
     pub hash: u32,
     /// The last revision included.
@@ -42,57 +42,57 @@ pub struct Hashed {
 /// Caches hashes that were recently returned or were computed just before a compaction, so that
 /// compacting does not change the hash at the compact revision.
 #[derive(Default)]
-pub struct Hashes(Mutex<VecDeque<Hashed>>);
+pub struct HashCache(Mutex<VecDeque<KvHash>>);
 
-impl Hashes {
+impl HashCache {
     /// Hashes the history up to `revision`; zero means the latest. Blocks.
-    pub fn of(&self, state: &State, revision: i64) -> Result<Hashed, Error> {
-        let known = self.0.lock().iter().find(|known| known.revision == revision).copied();
-        if let Some(known) = known.filter(|_| revision == state.compacted()) {
-            return Ok(known);
+    pub fn get_or_compute(&self, state: &State, revision: i64) -> Result<KvHash, Error> {
+        let cached = self.0.lock().iter().find(|cached| cached.revision == revision).copied();
+        if let Some(cached) = cached.filter(|_| revision == state.compacted()) {
+            return Ok(cached);
         }
-        let hashed = of(state, revision)?;
-        if hashed.revision > hashed.compacted {
-            self.remember(hashed);
+        let kv_hash = compute(state, revision)?;
+        if kv_hash.revision > kv_hash.compacted {
+            self.insert(kv_hash);
         }
-        Ok(hashed)
+        Ok(kv_hash)
     }
 
     /// Caches the hash at revision `compacted` before the compacted history is removed, so that all
     /// members report the same hash regardless of earlier requests. History must not be removed
     /// concurrently. Blocks.
-    pub fn keep(&self, state: &State, database: &Database, compacted: i64) {
-        let hashed = || {
-            let cleaned = database.read_i64(FINISHED_COMPACTION)?;
-            let is_whole =
+    pub fn cache_before_compaction(&self, state: &State, database: &Database, compacted: i64) {
+        let kv_hash = || {
+            let finished_compaction = database.read_i64(FINISHED_COMPACTION)?;
+            let is_hashable =
                 !database.torn.load(Ordering::Relaxed) && database.bytes() <= HASHED_BYTES_MAX;
-            let hash = (is_whole && cleaned < compacted)
-                .then(|| hash(state, database, compacted, cleaned))
+            let hash = (is_hashable && finished_compaction < compacted)
+                .then(|| hash(state, database, compacted, finished_compaction))
                 .transpose()?;
-            Ok::<_, BackupError>(hash.map(|hash| Hashed {
+            Ok::<_, BackupError>(hash.map(|hash| KvHash {
                 hash,
                 revision: compacted,
-                compacted: cleaned,
+                compacted: finished_compaction,
             }))
         };
-        match hashed() {
-            Ok(hashed) => hashed.into_iter().for_each(|hashed| self.remember(hashed)),
+        match kv_hash() {
+            Ok(kv_hash) => kv_hash.into_iter().for_each(|kv_hash| self.insert(kv_hash)),
             Err(error) => tracing::warn!(%error, "cannot hash the history being compacted"),
         }
     }
 
-    fn remember(&self, hashed: Hashed) {
-        let mut known = self.0.lock();
-        known.retain(|known| known.revision != hashed.revision);
-        known.push_back(hashed);
-        if known.len() > REMEMBERED_MAX {
-            known.pop_front();
+    fn insert(&self, kv_hash: KvHash) {
+        let mut cached = self.0.lock();
+        cached.retain(|cached| cached.revision != kv_hash.revision);
+        cached.push_back(kv_hash);
+        if cached.len() > CACHED_MAX {
+            cached.pop_front();
         }
     }
 }
 
-fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
-    for _ in 0..TRIES_MAX {
+fn compute(state: &State, revision: i64) -> Result<KvHash, Error> {
+    for _ in 0..ATTEMPTS_MAX {
         // Read the revisions before getting the database handle, so that the database is not older
         // than these revisions.
         let compacted = state.compacted();
@@ -104,7 +104,7 @@ fn of(state: &State, revision: i64) -> Result<Hashed, Error> {
                 error => Error::Internal(error.to_string()),
             });
         if state.compacted() == compacted {
-            return Ok(Hashed { hash: hash?, revision, compacted });
+            return Ok(KvHash { hash: hash?, revision, compacted });
         }
     }
     Err(Error::Compacted)
@@ -125,22 +125,22 @@ fn hash(
         .write(true)
         .create_new(true)
         .open(directory.path().join("sorted"))?;
-    let (sorted, is_anything_there) = sort(database, file, revision, compacted)?;
+    let (sorted, has_live_keys) = sort_changes(database, file, revision, compacted)?;
     let mut hash = Crc32c::default();
-    hash.add(schema::KEYS.as_bytes());
-    order::each(database, sorted, compacted, &mut |place, change| {
-        let summed = change
-            .parts()
-            .and_then(|(_, known)| Summed::read(known))
+    hash.update(schema::KEYS.as_bytes());
+    order::for_each_change(database, sorted, compacted, &mut |sub_revision, change| {
+        let digest = change
+            .key_and_payload()
+            .and_then(|(_, payload)| ChangeDigest::decode(payload))
             .ok_or(StateError::Damaged("version"))?;
-        let counts = match summed.counts {
-            Counts::Always => true,
-            Counts::WhereNothingIsLeft => !is_anything_there,
-            Counts::Never => false,
+        let is_included = match digest.inclusion {
+            Inclusion::Always => true,
+            Inclusion::IfNoKeysRemain => !has_live_keys,
+            Inclusion::Never => false,
         };
-        if counts {
-            hash.add(&version::key(change.revision, place, summed.is_removal));
-            hash.add_summed(summed.sum, summed.length);
+        if is_included {
+            hash.update(&version::key(change.revision, sub_revision, digest.is_tombstone));
+            hash.combine(digest.checksum, digest.length);
         }
         Ok(())
     })?;
@@ -150,50 +150,50 @@ fn hash(
 /// Whether a change is included in the hash. Up to the compact revision, etcd's file keeps only
 /// each key's last change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Counts {
+enum Inclusion {
     /// The change is after the compact revision, or is its key's current version.
     Always,
     /// The change is at or before the compact revision and has been superseded. etcd omits such a
     /// change unless all keys have been deleted.
-    WhereNothingIsLeft,
+    IfNoKeysRemain,
     /// A tombstone at the compact revision, which older etcd versions do not keep.
     Never,
 }
 
 /// The data that the sorter stores for each change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Summed {
-    counts: Counts,
-    is_removal: bool,
+struct ChangeDigest {
+    inclusion: Inclusion,
+    is_tombstone: bool,
     /// Checksum of the change's `length`-byte value in etcd's file.
-    sum: u32,
+    checksum: u32,
     length: u32,
 }
 
-impl Summed {
-    fn write(&self) -> [u8; 10] {
-        let mut written = [0; 10];
-        written[0] = self.counts as u8;
-        written[1] = u8::from(self.is_removal);
-        written[2..6].copy_from_slice(&self.sum.to_le_bytes());
-        written[6..].copy_from_slice(&self.length.to_le_bytes());
-        written
+impl ChangeDigest {
+    fn encode(&self) -> [u8; 10] {
+        let mut encoded = [0; 10];
+        encoded[0] = self.inclusion as u8;
+        encoded[1] = u8::from(self.is_tombstone);
+        encoded[2..6].copy_from_slice(&self.checksum.to_le_bytes());
+        encoded[6..].copy_from_slice(&self.length.to_le_bytes());
+        encoded
     }
 
-    fn read(written: &[u8]) -> Option<Self> {
-        let [counts, is_removal, numbers @ ..] = written.first_chunk::<10>()?;
-        let counts = [Counts::Always, Counts::WhereNothingIsLeft, Counts::Never]
+    fn decode(encoded: &[u8]) -> Option<Self> {
+        let [inclusion, is_tombstone, numbers @ ..] = encoded.first_chunk::<10>()?;
+        let inclusion = [Inclusion::Always, Inclusion::IfNoKeysRemain, Inclusion::Never]
             .into_iter()
-            .find(|any| *any as u8 == *counts)?;
-        let (sum, length) = numbers.split_first_chunk::<4>()?;
-        let sum = u32::from_le_bytes(*sum);
+            .find(|variant| *variant as u8 == *inclusion)?;
+        let (checksum, length) = numbers.split_first_chunk::<4>()?;
+        let checksum = u32::from_le_bytes(*checksum);
         let length = u32::from_le_bytes(*length.first_chunk()?);
-        Some(Self { counts, is_removal: *is_removal == 1, sum, length })
+        Some(Self { inclusion, is_tombstone: *is_tombstone == 1, checksum, length })
     }
 }
 
 /// Returns the changes that etcd's file would contain, and whether any key exists at `revision`.
-fn sort(
+fn sort_changes(
     database: &Database,
     file: File,
     revision: i64,
@@ -203,48 +203,53 @@ fn sort(
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
     options.fill_cache(false);
-    let mut stored = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
-    stored.seek_to_first();
+    let mut iterator = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
+    iterator.seek_to_first();
     let mut record = Vec::new();
-    let mut last = Vec::new();
-    let mut is_over = false;
-    let mut is_anything_there = false;
-    while let Some((key, value)) = stored.item() {
-        let (key, at) = keys::split(key).ok_or(StateError::Damaged("key"))?;
-        let is_removal = keys::is_tombstone(value);
+    let mut previous_key = Vec::new();
+    let mut is_key_done = false;
+    let mut has_live_keys = false;
+    while let Some((key, value)) = iterator.item() {
+        let (key, mod_revision) = keys::split(key).ok_or(StateError::Damaged("key"))?;
+        let is_tombstone = keys::is_tombstone(value);
         // The newest change of a key comes first.
-        let is_last = at <= revision && key != last.as_slice();
-        if is_last {
-            last.clear();
-            last.extend_from_slice(key);
-            is_over = false;
-            is_anything_there |= !is_removal;
+        let is_newest = mod_revision <= revision && key != previous_key.as_slice();
+        if is_newest {
+            previous_key.clear();
+            previous_key.extend_from_slice(key);
+            is_key_done = false;
+            has_live_keys |= !is_tombstone;
         }
-        if at <= revision && !is_over && !(is_removal && at < compacted) {
-            let counts = match at > compacted {
-                true => Counts::Always,
-                false if is_removal => Counts::Never,
-                false if is_last => Counts::Always,
-                false => Counts::WhereNothingIsLeft,
+        if mod_revision <= revision && !is_key_done && !(is_tombstone && mod_revision < compacted) {
+            let inclusion = match mod_revision > compacted {
+                true => Inclusion::Always,
+                false if is_tombstone => Inclusion::Never,
+                false if is_newest => Inclusion::Always,
+                false => Inclusion::IfNoKeysRemain,
             };
             let kv = keys::key_value(
                 Bytes::copy_from_slice(&keys::unescaped(key)),
-                at,
+                mod_revision,
                 value,
                 Bytes::copy_from_slice,
             );
             let content = version::value(kv.ok_or(StateError::Damaged("version"))?);
             let length =
                 u32::try_from(content.len()).map_err(|_| StateError::Damaged("version"))?;
-            let summed = Summed { counts, is_removal, sum: Crc32c::of(&content), length };
-            Change::write(key, value, &summed.write(), &mut record);
-            sorter.add(at, &record)?;
+            let digest = ChangeDigest {
+                inclusion,
+                is_tombstone,
+                checksum: Crc32c::checksum(&content),
+                length,
+            };
+            Change::encode(key, value, &digest.encode(), &mut record);
+            sorter.add(mod_revision, &record)?;
         }
-        is_over |= at <= compacted;
-        stored.next();
+        is_key_done |= mod_revision <= compacted;
+        iterator.next();
     }
-    stored.status().map_err(StateError::from)?;
-    Ok((sorter.finish()?, is_anything_there))
+    iterator.status().map_err(StateError::from)?;
+    Ok((sorter.finish()?, has_live_keys))
 }
 
 #[cfg(test)]
@@ -291,7 +296,11 @@ mod tests {
         store.apply(&changes.map(change));
         for revision in 2..=5 {
             store.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
-            let hashes = || (revision..=5).map(|at| of(&state, at).unwrap()).collect::<Vec<_>>();
+            let hashes = || {
+                (revision..=5)
+                    .map(|mod_revision| compute(&state, mod_revision).unwrap())
+                    .collect::<Vec<_>>()
+            };
             let before = hashes();
             state.finish_compaction(&Throttle::default());
             assert_eq!(hashes(), before, "compacted up to {revision}");
@@ -315,7 +324,7 @@ mod tests {
             .map(change),
         );
         for (revision, is_interrupted) in [(3, false), (4, true), (5, false)] {
-            let before = of(&state, revision).unwrap();
+            let before = compute(&state, revision).unwrap();
             store.apply(&[Operation::Compact(pb::CompactionRequest { revision, physical: false })]);
             if is_interrupted {
                 let throttle = Throttle { step: 1, ..Throttle::default() };
@@ -325,7 +334,7 @@ mod tests {
             }
             state.finish_compaction(&Throttle::default());
             assert_eq!(
-                state.hashes.of(&state, revision).unwrap() != before,
+                state.hashes.get_or_compute(&state, revision).unwrap() != before,
                 is_interrupted,
                 "{revision}"
             );

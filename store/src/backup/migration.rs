@@ -6,7 +6,7 @@
 
 use std::fs::{File, TryLockError};
 
-use super::{BackupError, fill, schema::SnapshotMetadata, unapplied, wal};
+use super::{BackupError, create_data_dir, schema::SnapshotMetadata, unapplied, wal};
 use crate::raft::types::Entry;
 use crate::service::Options;
 use crate::service::identity::Identity;
@@ -16,67 +16,71 @@ pub(super) const ETCD_MEMBER_DIR: &str = "member";
 
 /// Creates a member's state from etcd's files in the data directory. Returns `false` if there is no
 /// etcd data. Blocks.
-pub fn take_over(options: &Options) -> Result<bool, BackupError> {
-    let left = options.data_dir.join(ETCD_MEMBER_DIR);
-    let path = left.join("snap/db");
-    let log = options.log_dir.clone().unwrap_or_else(|| left.join("wal"));
+pub fn migrate_from_etcd(options: &Options) -> Result<bool, BackupError> {
+    let member_dir = options.data_dir.join(ETCD_MEMBER_DIR);
+    let path = member_dir.join("snap/db");
+    let wal_dir = options.log_dir.clone().unwrap_or_else(|| member_dir.join("wal"));
     // An inaccessible database, or a WAL without a database, must be an error. Otherwise the member
     // would start empty and never migrate.
     if !path.try_exists()? {
-        return if wal::is_of_etcd(&log)? { Err(BackupError::NoDatabase(log)) } else { Ok(false) };
+        return if wal::is_etcd_wal(&wal_dir)? {
+            Err(BackupError::NoDatabase(wal_dir))
+        } else {
+            Ok(false)
+        };
     }
     let database = File::open(&path)?;
     match database.try_lock() {
         Err(TryLockError::WouldBlock) => return Err(BackupError::Running),
         locked => locked.map_err(std::io::Error::from)?,
     }
-    let begin = fill(database, &options.data_dir, Some(0), |described| {
-        let log = wal::read_after(&log, described.index)?
+    let identity = create_data_dir(database, &options.data_dir, Some(0), |metadata| {
+        let log = wal::read_after(&wal_dir, metadata.index)?
             .ok_or(BackupError::Foreign("its database has no WAL"))?;
-        begin(described, &log)
+        plan_migration(metadata, &log)
     })?;
     tracing::info!(
-        cluster_id = format!("{:x}", begin.cluster_id),
-        member_id = format!("{:x}", begin.member_id),
-        path = %left.display(),
+        cluster_id = format!("{:x}", identity.cluster_id),
+        member_id = format!("{:x}", identity.member_id),
+        path = %member_dir.display(),
         "migrated etcd's data; etcd's files are no longer needed",
     );
     Ok(true)
 }
 
 /// Returns the member's identity and the WAL entries that are missing from the database.
-fn begin(
-    described: &SnapshotMetadata,
+fn plan_migration(
+    metadata: &SnapshotMetadata,
     log: &wal::Log,
 ) -> Result<(Identity, Vec<Entry>), BackupError> {
-    if described.is_corrupt {
+    if metadata.is_corrupt {
         return Err(BackupError::Corrupt);
     }
-    if !described.members.contains_key(&log.member_id) {
+    if !metadata.members.contains_key(&log.member_id) {
         return Err(BackupError::Foreign("its database and its WAL belong to different members"));
     }
-    let behind = |last| BackupError::Behind { applied: described.index, last };
+    let behind = |last| BackupError::Behind { applied: metadata.index, last };
     // Reject a received snapshot that has not replaced the database yet, and a WAL with missing
     // entries.
-    if log.snapshot > described.index {
+    if log.snapshot > metadata.index {
         return Err(behind(log.snapshot));
     }
-    let mut reached = described.index;
+    let mut last_index = metadata.index;
     for entry in &log.entries {
-        if entry.index > reached.saturating_add(1) {
+        if entry.index > last_index.saturating_add(1) {
             return Err(behind(entry.index));
         }
-        reached = entry.index;
+        last_index = entry.index;
     }
-    if log.committed > reached {
+    if log.committed > last_index {
         return Err(behind(log.committed));
     }
-    let missing = unapplied::entries(log, described.members.len() == 1).map_err(behind)?;
+    let missing = unapplied::entries(log, metadata.members.len() == 1).map_err(behind)?;
     Ok((
         Identity {
             cluster_id: log.cluster_id,
             member_id: log.member_id,
-            members: described.members.clone(),
+            members: metadata.members.clone(),
         },
         missing,
     ))
@@ -91,7 +95,7 @@ mod tests {
     use kontiki_proto::mvccpb::KeyValue;
     use prost::Message;
 
-    use super::super::{ROCKSDB_BYTES, WalMirror, bolt, fill_state, version};
+    use super::super::{ROCKSDB_BYTES, WalMirror, bolt, import_state, version};
     use super::*;
     use crate::service::identity;
     use crate::state::database::Database;
@@ -100,8 +104,8 @@ mod tests {
     use crate::state::store::Identity;
 
     /// Field numbers in `InternalRaftRequest`.
-    const USER_ADDED: usize = 1100;
-    const LEASE_ENDED: usize = 9;
+    const USER_ADD: usize = 1100;
+    const LEASE_REVOKE: usize = 9;
 
     #[test]
     fn incomplete_or_inconsistent_etcd_data_is_rejected() {
@@ -109,28 +113,34 @@ mod tests {
             let entries = vec![wal::Entry { index: next, ..wal::Entry::default() }];
             wal::Log { member_id: 1, cluster_id: 2, snapshot, committed: 0, entries }
         };
-        let described = |is_corrupt, member| SnapshotMetadata {
+        let metadata = |is_corrupt, member| SnapshotMetadata {
             index: 8,
             is_corrupt,
             members: [(member, Default::default())].into(),
             ..SnapshotMetadata::default()
         };
-        assert_eq!(begin(&described(false, 1), &log(8, 9)).unwrap().0.member_id, 1);
+        assert_eq!(plan_migration(&metadata(false, 1), &log(8, 9)).unwrap().0.member_id, 1);
         assert!(matches!(
-            begin(&described(false, 1), &log(9, 9)),
+            plan_migration(&metadata(false, 1), &log(9, 9)),
             Err(BackupError::Behind { applied: 8, last: 9 })
         ));
         assert!(matches!(
-            begin(&described(false, 1), &log(0, 10)),
+            plan_migration(&metadata(false, 1), &log(0, 10)),
             Err(BackupError::Behind { applied: 8, last: 10 })
         ));
-        assert!(matches!(begin(&described(true, 1), &log(8, 9)), Err(BackupError::Corrupt)));
-        assert!(matches!(begin(&described(false, 3), &log(8, 9)), Err(BackupError::Foreign(_))));
+        assert!(matches!(
+            plan_migration(&metadata(true, 1), &log(8, 9)),
+            Err(BackupError::Corrupt)
+        ));
+        assert!(matches!(
+            plan_migration(&metadata(false, 3), &log(8, 9)),
+            Err(BackupError::Foreign(_))
+        ));
     }
 
     /// Writes an etcd data directory with one key, applied up to entry 8. The WAL has two more
     /// entries: a put to that key, and a request of type `field`.
-    fn left(directory: &Path, field: usize) {
+    fn write_etcd_data(directory: &Path, field: usize) {
         for name in ["snap", "wal"] {
             std::fs::create_dir_all(directory.join(ETCD_MEMBER_DIR).join(name)).unwrap();
         }
@@ -160,7 +170,7 @@ mod tests {
             .encode_to_vec();
         let entries =
             [unapplied::tests::request(9, 4, &put), unapplied::tests::request(10, field, b"")];
-        let segment = wal::tests::of_member(17, 18, &entries, 8);
+        let segment = wal::tests::member_segment(17, 18, &entries, 8);
         std::fs::write(
             directory.join(ETCD_MEMBER_DIR).join("wal/0000000000000000-0000000000000000.wal"),
             segment,
@@ -171,20 +181,23 @@ mod tests {
     #[test]
     fn migration_preserves_keys_and_member_identity() {
         let directory = tempfile::tempdir().unwrap();
-        let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
-        assert!(!take_over(&options).unwrap(), "there is no etcd data to migrate");
-        left(directory.path(), USER_ADDED);
-        assert!(matches!(take_over(&options), Err(BackupError::Behind { applied: 8, last: 10 })));
+        let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let options = Options::new("a", directory.path().to_owned(), any_port, any_port);
+        assert!(!migrate_from_etcd(&options).unwrap(), "there is no etcd data to migrate");
+        write_etcd_data(directory.path(), USER_ADD);
+        assert!(matches!(
+            migrate_from_etcd(&options),
+            Err(BackupError::Behind { applied: 8, last: 10 })
+        ));
         assert_eq!(
             identity::read(directory.path()).unwrap(),
             None,
             "no identity is written, so the next start retries the migration"
         );
-        left(directory.path(), LEASE_ENDED);
-        assert!(take_over(&options).unwrap());
-        let begin = identity::read(directory.path()).unwrap().unwrap();
-        assert_eq!((begin.member_id, begin.cluster_id), (17, 18));
+        write_etcd_data(directory.path(), LEASE_REVOKE);
+        assert!(migrate_from_etcd(&options).unwrap());
+        let identity = identity::read(directory.path()).unwrap().unwrap();
+        assert_eq!((identity.member_id, identity.cluster_id), (17, 18));
         let database =
             Database::open(&directory.path().join("state/state-0"), &Budget::new(ROCKSDB_BYTES))
                 .unwrap();
@@ -199,7 +212,7 @@ mod tests {
 
     #[test]
     fn wal_with_gap_or_missing_tail_is_rejected() {
-        let described = SnapshotMetadata {
+        let metadata = SnapshotMetadata {
             index: 8,
             members: [(1, Default::default())].into(),
             ..SnapshotMetadata::default()
@@ -211,14 +224,14 @@ mod tests {
                 .collect();
             wal::Log { member_id: 1, cluster_id: 2, snapshot: 0, committed, entries }
         };
-        assert!(begin(&described, &log(&[9, 10, 11], 11)).is_ok());
-        assert!(begin(&described, &log(&[], 8)).is_ok());
+        assert!(plan_migration(&metadata, &log(&[9, 10, 11], 11)).is_ok());
+        assert!(plan_migration(&metadata, &log(&[], 8)).is_ok());
         assert!(matches!(
-            begin(&described, &log(&[9, 11], 11)),
+            plan_migration(&metadata, &log(&[9, 11], 11)),
             Err(BackupError::Behind { applied: 8, last: 11 })
         ));
         assert!(matches!(
-            begin(&described, &log(&[9, 10], 11)),
+            plan_migration(&metadata, &log(&[9, 10], 11)),
             Err(BackupError::Behind { applied: 8, last: 11 })
         ));
     }
@@ -229,21 +242,21 @@ mod tests {
         // A symlink loop fails even for root.
         std::os::unix::fs::symlink(ETCD_MEMBER_DIR, directory.path().join(ETCD_MEMBER_DIR))
             .unwrap();
-        let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
-        assert!(matches!(take_over(&options), Err(BackupError::Io(_))));
+        let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let options = Options::new("a", directory.path().to_owned(), any_port, any_port);
+        assert!(matches!(migrate_from_etcd(&options), Err(BackupError::Io(_))));
     }
 
     #[test]
     fn interrupted_import_leaves_no_usable_state() {
         let directory = tempfile::tempdir().unwrap();
-        left(directory.path(), LEASE_ENDED);
+        write_etcd_data(directory.path(), LEASE_REVOKE);
         let file = File::open(directory.path().join(ETCD_MEMBER_DIR).join("snap/db")).unwrap();
         let state = directory.path().join("state");
         std::fs::create_dir(&state).unwrap();
-        // Skips the cleanup in `fill`, as a crash would.
+        // Skips the cleanup in `create_data_dir`, as a crash would.
         assert!(matches!(
-            fill_state(file, &state, None, |_| Err(BackupError::Unwanted)),
+            import_state(file, &state, None, |_| Err(BackupError::Unwanted)),
             Err(BackupError::Unwanted)
         ));
         assert!(directories::current(&state).unwrap_err().is_corruption());
@@ -252,25 +265,31 @@ mod tests {
     #[test]
     fn wal_without_database_is_an_error() {
         let directory = tempfile::tempdir().unwrap();
-        let nowhere = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
-        let mut options = Options::new("a", directory.path().to_owned(), nowhere, nowhere);
+        let any_port = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut options = Options::new("a", directory.path().to_owned(), any_port, any_port);
         WalMirror::open(directory.path(), Identity { cluster_id: 18, member_id: 17 }, true, 1)
             .unwrap()
             .unwrap();
         assert!(
-            !take_over(&options).unwrap(),
+            !migrate_from_etcd(&options).unwrap(),
             "a previous member's WAL mirror has the same path, but is not etcd data"
         );
-        left(directory.path(), LEASE_ENDED);
+        write_etcd_data(directory.path(), LEASE_REVOKE);
         std::fs::remove_dir_all(directory.path().join("member/snap")).unwrap();
         assert!(
-            take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing")
+            migrate_from_etcd(&options)
+                .unwrap_err()
+                .to_string()
+                .contains("(member/snap/db) is missing")
         );
         let elsewhere = directory.path().join("elsewhere");
         std::fs::rename(directory.path().join("member/wal"), &elsewhere).unwrap();
         options.log_dir = Some(elsewhere);
         assert!(
-            take_over(&options).unwrap_err().to_string().contains("(member/snap/db) is missing")
+            migrate_from_etcd(&options)
+                .unwrap_err()
+                .to_string()
+                .contains("(member/snap/db) is missing")
         );
     }
 }

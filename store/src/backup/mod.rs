@@ -38,20 +38,24 @@ use crate::state::database::{Database, StateError};
 use crate::state::directories;
 use crate::state::rocks::Budget;
 
-pub(crate) use self::hash::Hashes;
-pub use self::migration::take_over;
+pub(crate) use self::hash::HashCache;
+pub use self::migration::migrate_from_etcd;
 pub(crate) use self::read::read;
 pub use self::save::Client;
 pub use self::send::send;
-pub use self::status::Contents;
+pub use self::status::SnapshotStatus;
 pub(crate) use self::wal_mirror::WalMirror;
 pub(crate) use self::write::write;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{SnapshotStatus as Contents, migrate_from_etcd as take_over};
+
 /// The database size is a multiple of this, so etcd's tools detect a trailing checksum from the
 /// file length.
-const SECTOR: u64 = 512;
+const SECTOR_BYTES: u64 = 512;
 /// Length of the SHA-256 checksum in bytes.
-const CHECKSUM: u64 = 32;
+const CHECKSUM_BYTES: u64 = 32;
 /// RocksDB memory budget for exporting or importing a snapshot.
 const ROCKSDB_BYTES: usize = 16 << 20;
 
@@ -139,30 +143,30 @@ fn open(file: &Path, skip_hash_check: bool) -> Result<File, BackupError> {
 
 fn check_hash(file: &mut File) -> Result<(), BackupError> {
     let length = file.metadata()?.len();
-    let content = length
-        .checked_sub(CHECKSUM)
-        .filter(|content| content % SECTOR == 0)
+    let content_bytes = length
+        .checked_sub(CHECKSUM_BYTES)
+        .filter(|content_bytes| content_bytes % SECTOR_BYTES == 0)
         .ok_or(BackupError::Unsealed)?;
     let mut hasher = Sha256::new();
-    io::copy(&mut file.take(content), &mut hasher)?;
-    let mut expected = [0; CHECKSUM as usize];
+    io::copy(&mut file.take(content_bytes), &mut hasher)?;
+    let mut expected = [0; CHECKSUM_BYTES as usize];
     file.read_exact(&mut expected)?;
     file.rewind()?;
-    let found: [u8; CHECKSUM as usize] = hasher.finalize().into();
-    let text = |bytes: [u8; CHECKSUM as usize]| {
+    let actual: [u8; CHECKSUM_BYTES as usize] = hasher.finalize().into();
+    let to_hex = |bytes: [u8; CHECKSUM_BYTES as usize]| {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    if found == expected {
+    if actual == expected {
         Ok(())
     } else {
-        Err(BackupError::Checksum { expected: text(expected), found: text(found) })
+        Err(BackupError::Checksum { expected: to_hex(expected), found: to_hex(actual) })
     }
 }
 
 /// Summarizes a snapshot. A database copied from a data directory has no checksum and needs
 /// `skip_hash_check`.
-pub fn status(file: &Path, skip_hash_check: bool) -> Result<Contents, BackupError> {
-    status::of(open(file, skip_hash_check)?)
+pub fn status(file: &Path, skip_hash_check: bool) -> Result<SnapshotStatus, BackupError> {
+    status::summarize(open(file, skip_hash_check)?)
 }
 
 /// Options for [`restore`].
@@ -179,59 +183,62 @@ pub struct RestoreOptions {
 /// Creates the data directory of one member of a new cluster from a snapshot.
 pub fn restore(
     file: &Path,
-    how: RestoreOptions,
+    restore_options: RestoreOptions,
     options: &Options,
 ) -> Result<Identity, BackupError> {
     let target = &options.data_dir;
     if target.exists() && std::fs::read_dir(target)?.next().is_some() {
         return Err(BackupError::NotEmpty(target.clone()));
     }
-    let begin = identity::for_new_cluster(options)?;
-    fill(open(file, how.skip_hash_check)?, target, how.bump_revision.map(i64::from), |_| {
-        Ok((begin, vec![]))
-    })
+    let identity = identity::for_new_cluster(options)?;
+    create_data_dir(
+        open(file, restore_options.skip_hash_check)?,
+        target,
+        restore_options.bump_revision.map(i64::from),
+        |_| Ok((identity, vec![])),
+    )
 }
 
-/// Creates a data directory's state from a snapshot. `begin` derives the member's identity, and the
+/// Creates a data directory's state from a snapshot. `plan` derives the member's identity, and the
 /// entries to replay, from the snapshot's metadata.
-fn fill(
+fn create_data_dir(
     file: File,
     target: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
+    plan: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
 ) -> Result<Identity, BackupError> {
-    let state = target.join("state");
+    let state_dir = target.join("state");
     // An earlier attempt may have been interrupted.
-    remove(&state)?;
-    crate::directory::create_durably(&state)?;
-    let filled = fill_state(file, &state, bump, begin);
-    if filled.is_err() {
-        remove(&state)?;
+    remove_if_exists(&state_dir)?;
+    crate::directory::create_durably(&state_dir)?;
+    let imported = import_state(file, &state_dir, bump, plan);
+    if imported.is_err() {
+        remove_if_exists(&state_dir)?;
     }
-    let begin = filled?;
-    identity::write(target, &begin)?;
-    Ok(begin)
+    let identity = imported?;
+    identity::write(target, &identity)?;
+    Ok(identity)
 }
 
-fn remove(directory: &Path) -> io::Result<()> {
+fn remove_if_exists(directory: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
 }
 
-fn fill_state(
+fn import_state(
     file: File,
-    state: &Path,
+    state_dir: &Path,
     bump: Option<i64>,
-    begin: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
+    plan: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
 ) -> Result<Identity, BackupError> {
     let database =
-        Database::open(&state.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
-    let (begin, missing) = begin(&read(file, &database)?)?;
-    crate::state::restore::prepare(&database, &begin, bump)?;
+        Database::open(&state_dir.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
+    let (identity, missing) = plan(&read(file, &database)?)?;
+    crate::state::restore::prepare(&database, &identity, bump)?;
     crate::state::restore::catch_up(&database, missing)?;
     drop(database);
-    directories::finish(state)?;
-    Ok(begin)
+    directories::finish(state_dir)?;
+    Ok(identity)
 }

@@ -28,22 +28,22 @@ pub struct Change {
 
 impl Change {
     /// Encodes a change for the sorter, overwriting `record`. `stored` is the change's database
-    /// record and `known` is the payload.
-    pub fn write(key: &[u8], stored: &[u8], known: &[u8], record: &mut Vec<u8>) {
+    /// record and `payload` is the payload.
+    pub fn encode(key: &[u8], stored: &[u8], payload: &[u8], record: &mut Vec<u8>) {
         record.clear();
         record.push(keys::sub_revision(stored));
         record.extend_from_slice(&(key.len() as u64).to_le_bytes());
         record.extend_from_slice(key);
-        record.extend_from_slice(known);
+        record.extend_from_slice(payload);
     }
 
-    fn place(&self) -> usize {
+    fn sub_revision(&self) -> usize {
         self.record.first().copied().map_or(0, usize::from)
     }
 
     /// Returns the escaped key and the payload.
     #[must_use]
-    pub fn parts(&self) -> Option<(&[u8], &[u8])> {
+    pub fn key_and_payload(&self) -> Option<(&[u8], &[u8])> {
         let (length, rest) = self.record.get(1..)?.split_first_chunk()?;
         rest.split_at_checked(usize::try_from(u64::from_le_bytes(*length)).ok()?)
     }
@@ -51,24 +51,25 @@ impl Change {
 
 type Emit<'a> = &'a mut dyn FnMut(i64, &Change) -> Result<(), BackupError>;
 
-/// Calls `tell` for every change, in order, with its sub-revision.
-pub fn each(
+/// Calls `emit` for every change, in order, with its sub-revision.
+pub fn for_each_change(
     database: &Database,
     mut sorted: Sorted,
     compacted: i64,
-    tell: Emit<'_>,
+    emit: Emit<'_>,
 ) -> Result<(), BackupError> {
     let mut changes = Vec::new();
     let mut next = 0;
     while let Some((revision, record)) = sorted.pop()? {
         let last = changes.last().map(|change: &Change| change.revision);
         if last.is_some_and(|last| last != revision) || changes.len() == ORDERED_MAX {
-            let behind = emit_batch(database, std::mem::take(&mut changes), next, compacted, tell)?;
-            next = if last == Some(revision) { behind } else { 0 };
+            let next_unused =
+                emit_batch(database, std::mem::take(&mut changes), next, compacted, emit)?;
+            next = if last == Some(revision) { next_unused } else { 0 };
         }
         changes.push(Change { revision, record });
     }
-    emit_batch(database, changes, next, compacted, tell)?;
+    emit_batch(database, changes, next, compacted, emit)?;
     Ok(())
 }
 
@@ -79,39 +80,44 @@ fn emit_batch(
     mut changes: Vec<Change>,
     mut next: usize,
     compacted: i64,
-    tell: Emit<'_>,
+    emit: Emit<'_>,
 ) -> Result<usize, BackupError> {
     let Some(revision) = changes.first().map(|first| first.revision) else { return Ok(next) };
-    let is_whole = revision >= compacted;
-    if !is_whole {
-        changes.sort_by_key(Change::place);
+    let is_complete = revision >= compacted;
+    if !is_complete {
+        changes.sort_by_key(Change::sub_revision);
     } else if next == 0 && changes.len() > 1 {
-        let places = places(database, revision)?;
-        let place = |change: &Change| places.get(&*keys::unescaped(change.parts()?.0)).copied();
-        changes.sort_by_cached_key(place);
+        let sub_revisions = sub_revisions(database, revision)?;
+        let sub_revision = |change: &Change| {
+            sub_revisions.get(&*keys::unescaped(change.key_and_payload()?.0)).copied()
+        };
+        changes.sort_by_cached_key(sub_revision);
     }
     for change in &changes {
         // Compaction may have removed some of the revision's changes, leaving gaps in the
         // sub-revisions.
-        let place = if is_whole { next } else { next.max(change.place()) };
-        tell(i64::try_from(place).unwrap_or(i64::MAX), change)?;
-        next = place + 1;
+        let sub_revision = if is_complete { next } else { next.max(change.sub_revision()) };
+        emit(i64::try_from(sub_revision).unwrap_or(i64::MAX), change)?;
+        next = sub_revision + 1;
     }
     Ok(next)
 }
 
 /// Maps the keys that a revision changed to their sub-revisions. Available from the compact
 /// revision on.
-fn places(database: &Database, revision: i64) -> Result<BTreeMap<Vec<u8>, usize>, StateError> {
+fn sub_revisions(
+    database: &Database,
+    revision: i64,
+) -> Result<BTreeMap<Vec<u8>, usize>, StateError> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::revision(revision + 1, 0));
     let mut rows = database.db.raw_iterator_cf_opt(&database.family(REVISIONS)?, options);
     rows.seek(keys::revision(revision, 0));
-    let mut places = BTreeMap::new();
-    while let Some(key) = rows.value().filter(|_| places.len() < ORDERED_MAX) {
-        places.insert(key.to_vec(), places.len());
+    let mut sub_revisions = BTreeMap::new();
+    while let Some(key) = rows.value().filter(|_| sub_revisions.len() < ORDERED_MAX) {
+        sub_revisions.insert(key.to_vec(), sub_revisions.len());
         rows.next();
     }
     rows.status()?;
-    Ok(places)
+    Ok(sub_revisions)
 }

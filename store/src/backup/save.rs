@@ -33,40 +33,40 @@ impl Client {
         let channel = self.connect().await?;
         let mut client =
             MaintenanceClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-        let mut parts =
+        let mut chunks =
             client.snapshot(pb::SnapshotRequest {}).await.map_err(Box::new)?.into_inner();
         let mut partial = file.as_os_str().to_owned();
         partial.push(".part");
-        let writing = async {
-            let mut writing = File::options()
+        let download = async {
+            let mut output = File::options()
                 .write(true)
                 .create(true)
                 .truncate(true)
                 .mode(0o600)
                 .open(&partial)?;
-            while let Some(part) = parts.message().await.map_err(Box::new)? {
-                writing.write_all(&part.blob)?;
+            while let Some(chunk) = chunks.message().await.map_err(Box::new)? {
+                output.write_all(&chunk.blob)?;
             }
-            writing.sync_all()?;
-            keep(Path::new(&partial), file)
+            output.sync_all()?;
+            verify_and_rename(Path::new(&partial), file)
         };
-        let written = writing.await;
-        if written.is_err() {
+        let result = download.await;
+        if result.is_err() {
             drop(std::fs::remove_file(&partial));
         }
-        written
+        result
     }
 
     async fn connect(&self) -> Result<Channel, BackupError> {
-        let place: Option<EndpointUrl> = self.endpoint.parse().ok();
-        let Some(EndpointUrl { address: Address::File(path), tls }) = &place else {
+        let url: Option<EndpointUrl> = self.endpoint.parse().ok();
+        let Some(EndpointUrl { address: Address::File(path), tls }) = &url else {
             let endpoint = Endpoint::from_shared(self.endpoint.clone())?;
-            return Ok(self.secured(endpoint, None)?.connect().await?);
+            return Ok(self.with_tls(endpoint, None)?.connect().await?);
         };
         // The authority is irrelevant on a Unix socket; the scheme selects TLS.
         let endpoint =
             Endpoint::from_static(if *tls { "https://localhost" } else { "http://localhost" });
-        let endpoint = self.secured(endpoint, place.as_ref().map(EndpointUrl::host))?;
+        let endpoint = self.with_tls(endpoint, url.as_ref().map(EndpointUrl::host))?;
         let path = path.clone();
         let connector = tower::service_fn(move |_| {
             let path = path.clone();
@@ -77,7 +77,7 @@ impl Client {
 
     /// Applies the configured certificates. `host` overrides the URL's host as the expected server
     /// name.
-    fn secured(&self, endpoint: Endpoint, host: Option<&str>) -> Result<Endpoint, BackupError> {
+    fn with_tls(&self, endpoint: Endpoint, host: Option<&str>) -> Result<Endpoint, BackupError> {
         let Some(cacert) = &self.cacert else { return Ok(endpoint) };
         let mut tls =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(std::fs::read(cacert)?));
@@ -93,14 +93,14 @@ impl Client {
 
 /// Verifies the download's checksum before renaming it, because the rename may overwrite the last
 /// good snapshot.
-fn keep(partial: &Path, file: &Path) -> Result<(), BackupError> {
+fn verify_and_rename(partial: &Path, file: &Path) -> Result<(), BackupError> {
     super::check_hash(&mut File::open(partial)?)?;
     std::fs::rename(partial, file)?;
     let Some(dir) = crate::directory::parent(file) else { return Ok(()) };
     // Tolerate write-only directories and file systems that cannot sync directories.
-    let cannot = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
+    let tolerated = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
     match File::open(dir).and_then(|dir| dir.sync_all()) {
-        Err(error) if cannot.contains(&error.kind()) => Ok(()),
+        Err(error) if tolerated.contains(&error.kind()) => Ok(()),
         synced => Ok(synced?),
     }
 }
@@ -118,16 +118,16 @@ mod tests {
         let partial = directory.path().join("s.db.part");
         let file = directory.path().join("s.db");
         std::fs::write(&file, "good").unwrap();
-        let mut whole = vec![7_u8; 1024];
-        let sum: [u8; 32] = Sha256::digest(&whole).into();
-        whole.extend(sum);
+        let mut snapshot = vec![7_u8; 1024];
+        let sum: [u8; 32] = Sha256::digest(&snapshot).into();
+        snapshot.extend(sum);
         for length in [0, 512 + 32, 1024] {
-            std::fs::write(&partial, &whole[..length]).unwrap();
-            assert!(keep(&partial, &file).is_err(), "{length}");
+            std::fs::write(&partial, &snapshot[..length]).unwrap();
+            assert!(verify_and_rename(&partial, &file).is_err(), "{length}");
             assert_eq!(std::fs::read(&file).unwrap(), b"good");
         }
-        std::fs::write(&partial, &whole).unwrap();
-        keep(&partial, &file).unwrap();
-        assert_eq!(std::fs::read(&file).unwrap(), whole);
+        std::fs::write(&partial, &snapshot).unwrap();
+        verify_and_rename(&partial, &file).unwrap();
+        assert_eq!(std::fs::read(&file).unwrap(), snapshot);
     }
 }

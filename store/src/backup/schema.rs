@@ -10,7 +10,7 @@ use kontiki_proto::{authpb, etcdserverpb as pb};
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::version;
+use super::{BackupError, version};
 use crate::limits::LEASE_TTL_SECONDS_MAX;
 use crate::raft::types::Peer;
 use crate::state::database::{Lease, Memory};
@@ -22,9 +22,9 @@ pub const STORAGE_VERSION: &str = "3.6.0";
 
 const USERS: &str = "authUsers";
 const ROLES: &str = "authRoles";
-const COMPACTION_BEGUN: &[u8] = b"scheduledCompactRev";
-const COMPACTION_ENDED: &[u8] = b"finishedCompactRev";
-const INDEX: &[u8] = b"consistent_index";
+const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
+const CONSISTENT_INDEX: &[u8] = b"consistent_index";
 const ENABLED: &[u8] = b"authEnabled";
 const AUTH_REVISION: &[u8] = b"authRevision";
 
@@ -59,7 +59,7 @@ struct StoredMember {
 
 /// The Raft `ConfState`, as etcd stores it.
 #[derive(Serialize)]
-struct Voters {
+struct ConfState {
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     voters: BTreeSet<u64>,
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -84,57 +84,59 @@ pub fn buckets(memory: &Memory) -> Result<BTreeMap<&'static str, Pairs>, serde_j
     };
     Ok(BTreeMap::from([
         ("alarm", memory.alarms.iter().map(alarm).collect()),
-        ("auth", pairs_of_auth(&auth)),
+        ("auth", auth_bucket(&auth)),
         (USERS, auth.users.iter().map(|user| (user.name.to_vec(), user.encode_to_vec())).collect()),
         (ROLES, auth.roles.iter().map(|role| (role.name.to_vec(), role.encode_to_vec())).collect()),
         ("cluster", cluster),
         (KEYS, Pairs::new()),
         ("lease", memory.leases.iter().map(lease).collect()),
-        ("members", members(memory)?),
+        ("members", members_bucket(memory)?),
         ("members_removed", memory.removed.iter().map(removed).collect()),
-        ("meta", meta(memory)?),
+        ("meta", meta_bucket(memory)?),
     ]))
 }
 
-fn pairs_of_auth(auth: &wire_pb::Auth) -> Pairs {
+fn auth_bucket(auth: &wire_pb::Auth) -> Pairs {
     let enabled = (ENABLED.to_vec(), vec![u8::from(auth.enabled)]);
     Pairs::from([enabled, (AUTH_REVISION.to_vec(), auth.revision.to_be_bytes().to_vec())])
 }
 
-fn members(memory: &Memory) -> Result<Pairs, serde_json::Error> {
+fn members_bucket(memory: &Memory) -> Result<Pairs, serde_json::Error> {
     let membership = memory.membership.membership();
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let member = |(id, peer): (&u64, &Peer)| {
-        let known = memory.attributes.get(id);
+        let attributes = memory.attributes.get(id);
         let stored = StoredMember {
             id: *id,
             peer_urls: peer.urls.clone(),
             is_learner: !voters.contains(id),
-            name: known.map_or(&peer.name, |known| &known.name).clone(),
-            client_urls: known.map(|known| known.client_urls.clone()).unwrap_or_default(),
+            name: attributes.map_or(&peer.name, |attributes| &attributes.name).clone(),
+            client_urls: attributes
+                .map(|attributes| attributes.client_urls.clone())
+                .unwrap_or_default(),
         };
         Ok((format!("{id:x}").into_bytes(), serde_json::to_vec(&stored)?))
     };
     membership.nodes().map(member).collect()
 }
 
-fn meta(memory: &Memory) -> Result<Pairs, serde_json::Error> {
+fn meta_bucket(memory: &Memory) -> Result<Pairs, serde_json::Error> {
     let membership = memory.membership.membership();
     let voters = membership.voter_ids().collect();
     let learners = membership.non_write_voter_ids().collect();
     let mut meta = Pairs::from([
         (
             b"confState".to_vec(),
-            serde_json::to_vec(&Voters { voters, learners, auto_leave: false })?,
+            serde_json::to_vec(&ConfState { voters, learners, auto_leave: false })?,
         ),
         (b"storageVersion".to_vec(), STORAGE_VERSION.into()),
     ]);
     if let Some(applied) = &memory.applied {
-        meta.insert(INDEX.to_vec(), applied.index.to_be_bytes().to_vec());
+        meta.insert(CONSISTENT_INDEX.to_vec(), applied.index.to_be_bytes().to_vec());
         meta.insert(b"term".to_vec(), applied.leader_id.term.to_be_bytes().to_vec());
     }
     if memory.compacted > 0 {
-        for name in [COMPACTION_BEGUN, COMPACTION_ENDED] {
+        for name in [SCHEDULED_COMPACTION, FINISHED_COMPACTION] {
             meta.insert(name.to_vec(), version::key(memory.compacted, 0, false));
         }
     }
@@ -157,41 +159,53 @@ pub struct SnapshotMetadata {
     /// The compact revision that clients see.
     pub compacted: i64,
     /// The revision up to which history is physically removed from the file.
-    pub cleaned: i64,
+    pub finished_compaction: i64,
 }
 
 impl SnapshotMetadata {
-    /// Parses one bucket entry, ignoring entries that the store does not use. The error describes
-    /// an invalid record.
-    pub fn learn(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let number =
-            || value.first_chunk().map(|bytes| u64::from_be_bytes(*bytes)).ok_or("invalid number");
-        let revision =
-            || version::place(value).map(|(revision, ..)| revision).ok_or("invalid revision");
+    /// Parses one bucket entry, ignoring entries that the store does not use.
+    pub fn parse_entry(
+        &mut self,
+        bucket: &[u8],
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), BackupError> {
+        let number = || {
+            value
+                .first_chunk()
+                .map(|bytes| u64::from_be_bytes(*bytes))
+                .ok_or(BackupError::Foreign("invalid number"))
+        };
+        let revision = || {
+            version::decode_key(value)
+                .map(|key| key.revision)
+                .ok_or(BackupError::Foreign("invalid revision"))
+        };
         match (std::str::from_utf8(bucket).unwrap_or_default(), key) {
-            ("meta", INDEX) if number()? > version::COUNTER_MAX.unsigned_abs() => {
-                return Err("invalid log index");
+            ("meta", CONSISTENT_INDEX) if number()? > version::COUNTER_MAX.unsigned_abs() => {
+                return Err(BackupError::Foreign("invalid log index"));
             }
-            ("meta", INDEX) => self.index = number()?,
-            ("meta", COMPACTION_BEGUN) => self.compacted = self.compacted.max(revision()?),
-            ("meta", COMPACTION_ENDED) => {
-                self.cleaned = revision()?;
-                self.compacted = self.compacted.max(self.cleaned);
+            ("meta", CONSISTENT_INDEX) => self.index = number()?,
+            ("meta", SCHEDULED_COMPACTION) => self.compacted = self.compacted.max(revision()?),
+            ("meta", FINISHED_COMPACTION) => {
+                self.finished_compaction = revision()?;
+                self.compacted = self.compacted.max(self.finished_compaction);
             }
             ("auth", ENABLED) => self.auth.enabled = value == [1],
             ("auth", AUTH_REVISION) => self.auth.revision = number()?,
-            (USERS, _) => self
-                .auth
-                .users
-                .push(authpb::User::decode(value).map_err(|_| "invalid user record")?),
-            (ROLES, _) => self
-                .auth
-                .roles
-                .push(authpb::Role::decode(value).map_err(|_| "invalid role record")?),
+            (USERS, _) => self.auth.users.push(
+                authpb::User::decode(value)
+                    .map_err(|_| BackupError::Foreign("invalid user record"))?,
+            ),
+            (ROLES, _) => self.auth.roles.push(
+                authpb::Role::decode(value)
+                    .map_err(|_| BackupError::Foreign("invalid role record"))?,
+            ),
             ("lease", _) => {
-                let lease = StoredLease::decode(value).map_err(|_| "invalid lease record")?;
+                let lease = StoredLease::decode(value)
+                    .map_err(|_| BackupError::Foreign("invalid lease record"))?;
                 if lease.ttl.max(lease.remaining) > LEASE_TTL_SECONDS_MAX {
-                    return Err("a lease's TTL is too large");
+                    return Err(BackupError::Foreign("a lease's TTL is too large"));
                 }
                 self.leases.insert(
                     lease.id,
@@ -199,12 +213,13 @@ impl SnapshotMetadata {
                 );
             }
             ("alarm", _) => {
-                let alarm = pb::AlarmMember::decode(key).map_err(|_| "invalid alarm record")?;
+                let alarm = pb::AlarmMember::decode(key)
+                    .map_err(|_| BackupError::Foreign("invalid alarm record"))?;
                 self.is_corrupt |= alarm.alarm() == pb::AlarmType::Corrupt;
             }
             ("members", _) => {
-                let member: StoredMember =
-                    serde_json::from_slice(value).map_err(|_| "invalid member record")?;
+                let member: StoredMember = serde_json::from_slice(value)
+                    .map_err(|_| BackupError::Foreign("invalid member record"))?;
                 let peer =
                     Peer { name: member.name, urls: member.peer_urls, learner: member.is_learner };
                 self.members.insert(member.id, peer);
@@ -260,21 +275,19 @@ mod tests {
     #[test]
     fn metadata_round_trips_through_buckets() {
         let memory = memory();
-        let mut described = SnapshotMetadata::default();
+        let mut metadata = SnapshotMetadata::default();
         for (bucket, pairs) in buckets(&memory).unwrap() {
-            pairs
-                .iter()
-                .for_each(|(key, value)| described.learn(bucket.as_bytes(), key, value).unwrap());
+            pairs.iter().for_each(|(key, value)| {
+                metadata.parse_entry(bucket.as_bytes(), key, value).unwrap()
+            });
         }
-        assert_eq!((described.index, described.compacted, described.cleaned), (9, 5, 5));
-        assert_eq!(described.members[&18].urls, ["http://b:2380"]);
+        assert_eq!((metadata.index, metadata.compacted, metadata.finished_compaction), (9, 5, 5));
+        assert_eq!(metadata.members[&18].urls, ["http://b:2380"]);
         assert!(
-            described.members[&18].learner
-                && !described.members[&17].learner
-                && !described.is_corrupt
+            metadata.members[&18].learner && !metadata.members[&17].learner && !metadata.is_corrupt
         );
         assert_eq!(
-            (&Auth::of_message(described.auth), &described.leases),
+            (&Auth::from_message(metadata.auth), &metadata.leases),
             (&*memory.auth, &memory.leases)
         );
     }
@@ -303,10 +316,15 @@ mod tests {
         for (number, is_valid) in [(LEASE_TTL_SECONDS_MAX, true), (i64::MAX, false)] {
             let mut metadata = SnapshotMetadata::default();
             let lease = StoredLease { id: 1, ttl: number, remaining: 0 }.encode_to_vec();
-            assert_eq!(metadata.learn(b"lease", b"1", &lease).is_ok(), is_valid);
-            assert_eq!(metadata.learn(b"meta", INDEX, &number.to_be_bytes()).is_ok(), is_valid);
+            assert_eq!(metadata.parse_entry(b"lease", b"1", &lease).is_ok(), is_valid);
             assert_eq!(
-                metadata.learn(b"meta", COMPACTION_BEGUN, &version::key(number, 0, false)).is_ok(),
+                metadata.parse_entry(b"meta", CONSISTENT_INDEX, &number.to_be_bytes()).is_ok(),
+                is_valid
+            );
+            assert_eq!(
+                metadata
+                    .parse_entry(b"meta", SCHEDULED_COMPACTION, &version::key(number, 0, false))
+                    .is_ok(),
                 is_valid
             );
         }

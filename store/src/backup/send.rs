@@ -14,24 +14,24 @@ use tonic::Status;
 use super::{BackupError, schema, write};
 use crate::error::Error;
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 use crate::state::store::State;
 
 /// Maximum number of chunks queued for sending.
-const PARTS_WAITING_MAX: usize = 8;
+const QUEUED_CHUNKS_MAX: usize = 8;
 
 type Sender = mpsc::Sender<Result<pb::SnapshotResponse, Status>>;
 type Receiver = mpsc::Receiver<Result<pb::SnapshotResponse, Status>>;
 
-/// Streams a snapshot to a client and records the duration, in seconds, in `taken`. The `reading`
-/// guard counts the snapshot as an open read until it has been sent.
-pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
+/// Streams a snapshot to a client and records the duration, in seconds, in `duration`. The
+/// `read_guard` guard counts the snapshot as an open read until it has been sent.
+pub fn send(state: Arc<State>, duration: Histogram, read_guard: GaugeGuard) -> Receiver {
     stream(move |sender| {
-        let begin = Instant::now();
-        let _reading = reading;
+        let started_at = Instant::now();
+        let _read_guard = read_guard;
         let (file, bytes) = write::write(&state, &|| !sender.is_closed())?;
-        send_parts(file, bytes, sender)?;
-        taken.observe(begin.elapsed().as_secs_f64());
+        send_chunks(file, bytes, sender)?;
+        duration.observe(started_at.elapsed().as_secs_f64());
         Ok(())
     })
 }
@@ -39,17 +39,17 @@ pub fn send(state: Arc<State>, taken: Histogram, reading: Counted) -> Receiver {
 /// Streams the output of blocking work. Any failure, including a panic, appends an error, because a
 /// clean end of stream signals a complete snapshot.
 fn stream(work: impl FnOnce(&Sender) -> Result<(), BackupError> + Send + 'static) -> Receiver {
-    let (sender, receiver) = mpsc::channel(PARTS_WAITING_MAX);
-    let parts = sender.clone();
-    let working = tokio::task::spawn_blocking(move || work(&parts));
+    let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let chunk_sender = sender.clone();
+    let task = tokio::task::spawn_blocking(move || work(&chunk_sender));
     tokio::spawn(async move {
-        let why = match working.await {
+        let message = match task.await {
             Ok(Ok(()) | Err(BackupError::Unwanted)) => return,
             Ok(Err(error)) => with_cause(&error),
             Err(error) => error.to_string(),
         };
-        tracing::error!(error = why, "cannot create a snapshot");
-        drop(sender.send(Err(Error::Internal(why).into())).await);
+        tracing::error!(error = message, "cannot create a snapshot");
+        drop(sender.send(Err(Error::Internal(message).into())).await);
     });
     receiver
 }
@@ -60,26 +60,26 @@ fn with_cause(error: &BackupError) -> String {
 }
 
 /// Sends the file and its checksum, stopping early if the client disconnects. Blocks.
-fn send_parts(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
+fn send_chunks(mut file: File, bytes: u64, sender: &Sender) -> io::Result<()> {
     io::Seek::rewind(&mut file)?;
     let mut hasher = Sha256::new();
-    let mut left = bytes;
-    while left > 0 {
+    let mut remaining = bytes;
+    while remaining > 0 {
         let mut blob =
-            vec![0; SNAPSHOT_CHUNK_BYTES.min(usize::try_from(left).unwrap_or(usize::MAX))];
+            vec![0; SNAPSHOT_CHUNK_BYTES.min(usize::try_from(remaining).unwrap_or(usize::MAX))];
         file.read_exact(&mut blob)?;
         hasher.update(&blob);
-        left -= blob.len() as u64;
-        if sender.blocking_send(Ok(part(left, blob))).is_err() {
+        remaining -= blob.len() as u64;
+        if sender.blocking_send(Ok(chunk(remaining, blob))).is_err() {
             return Ok(());
         }
     }
-    drop(sender.blocking_send(Ok(part(0, hasher.finalize().to_vec()))));
+    drop(sender.blocking_send(Ok(chunk(0, hasher.finalize().to_vec()))));
     Ok(())
 }
 
 /// One response of the stream. As in etcd, it has no header.
-fn part(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
+fn chunk(remaining_bytes: u64, blob: Vec<u8>) -> pb::SnapshotResponse {
     pb::SnapshotResponse {
         header: None,
         remaining_bytes,
@@ -95,13 +95,13 @@ mod tests {
 
     #[tokio::test]
     async fn panic_ends_snapshot_stream_with_an_error() {
-        let mut parts = stream(|sender| {
-            sender.blocking_send(Ok(part(1, vec![7]))).unwrap();
+        let mut chunks = stream(|sender| {
+            sender.blocking_send(Ok(chunk(1, vec![7]))).unwrap();
             panic!("in the middle")
         });
-        assert_eq!(parts.recv().await.unwrap().unwrap().remaining_bytes, 1);
-        assert_eq!(parts.recv().await.unwrap().unwrap_err().code(), tonic::Code::Internal);
-        assert!(parts.recv().await.is_none());
+        assert_eq!(chunks.recv().await.unwrap().unwrap().remaining_bytes, 1);
+        assert_eq!(chunks.recv().await.unwrap().unwrap_err().code(), tonic::Code::Internal);
+        assert!(chunks.recv().await.is_none());
         assert!(stream(|_| Ok(())).recv().await.is_none());
     }
 }

@@ -42,7 +42,7 @@ impl Sorter {
     /// Adds a record, first spilling the current run if it is full.
     pub fn add(&mut self, revision: i64, record: &[u8]) -> io::Result<()> {
         if self.records.len() + record.len() > self.run_bytes && !self.index.is_empty() {
-            let run = self.run();
+            let run = self.take_sorted_run();
             (&*self.file).write_all(&run)?;
             self.ends.push(self.ends.last().unwrap_or(&0) + run.len() as u64);
         }
@@ -56,27 +56,27 @@ impl Sorter {
     }
 
     /// Drains the buffered records into a sorted run.
-    fn run(&mut self) -> Vec<u8> {
+    fn take_sorted_run(&mut self) -> Vec<u8> {
         let records = std::mem::take(&mut self.records);
         let mut index = std::mem::take(&mut self.index);
-        let mut ends: Vec<usize> = index.iter().skip(1).map(|(_, begin)| *begin).collect();
+        let mut ends: Vec<usize> = index.iter().skip(1).map(|(_, start)| *start).collect();
         ends.push(records.len());
-        let mut places: Vec<_> = index.drain(..).zip(ends).collect();
-        places.sort_by_key(|((revision, _), _)| *revision);
+        let mut spans: Vec<_> = index.drain(..).zip(ends).collect();
+        spans.sort_by_key(|((revision, _), _)| *revision);
         let mut run = Vec::with_capacity(records.len());
-        places.iter().for_each(|((_, begin), end)| run.extend_from_slice(&records[*begin..*end]));
+        spans.iter().for_each(|((_, start), end)| run.extend_from_slice(&records[*start..*end]));
         run
     }
 
     /// Starts merging the runs.
     pub fn finish(mut self) -> io::Result<Sorted> {
-        let last = self.run();
-        let begins = [0].into_iter().chain(self.ends.iter().copied());
-        let run = |(begin, end): (u64, &u64)| -> Box<dyn BufRead> {
-            let part = Part { file: self.file.clone(), at: begin, end: *end };
+        let last = self.take_sorted_run();
+        let starts = [0].into_iter().chain(self.ends.iter().copied());
+        let run = |(start, end): (u64, &u64)| -> Box<dyn BufRead> {
+            let part = RunReader { file: self.file.clone(), offset: start, end: *end };
             Box::new(BufReader::with_capacity(READ_BYTES, part))
         };
-        let mut runs: Vec<_> = begins.zip(&self.ends).map(run).collect();
+        let mut runs: Vec<_> = starts.zip(&self.ends).map(run).collect();
         runs.push(Box::new(Cursor::new(last)));
         let mut sorted = Sorted { runs, next: BinaryHeap::new() };
         (0..sorted.runs.len()).try_for_each(|run| sorted.advance(run))?;
@@ -85,17 +85,18 @@ impl Sorter {
 }
 
 /// A run in the file.
-struct Part {
+struct RunReader {
     file: Arc<File>,
-    at: u64,
+    offset: u64,
     end: u64,
 }
 
-impl Read for Part {
+impl Read for RunReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.end - self.at).unwrap_or(usize::MAX).min(buffer.len());
-        let read = self.file.read_at(&mut buffer[..most], self.at)?;
-        self.at += read as u64;
+        let max_bytes =
+            usize::try_from(self.end - self.offset).unwrap_or(usize::MAX).min(buffer.len());
+        let read = self.file.read_at(&mut buffer[..max_bytes], self.offset)?;
+        self.offset += read as u64;
         Ok(read)
     }
 }
@@ -148,8 +149,8 @@ mod tests {
             let mut sorted = sorter.finish().unwrap();
             let mut expected = records;
             expected.sort_by_key(|(revision, _)| *revision);
-            let found: Vec<_> = std::iter::from_fn(|| sorted.pop().unwrap()).collect();
-            prop_assert_eq!(found, expected);
+            let actual: Vec<_> = std::iter::from_fn(|| sorted.pop().unwrap()).collect();
+            prop_assert_eq!(actual, expected);
         }
     }
 }

@@ -8,7 +8,7 @@ use super::{BackupError, bolt, schema, version};
 
 /// Summary of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Contents {
+pub struct SnapshotStatus {
     /// CRC-32C of the buckets' names, keys and values.
     pub hash: u32,
     /// The highest revision in the key bucket.
@@ -22,9 +22,9 @@ pub struct Contents {
 }
 
 /// Scans the whole file. Holds all live keys, without values, in memory.
-pub fn of(file: File) -> Result<Contents, BackupError> {
+pub fn summarize(file: File) -> Result<SnapshotStatus, BackupError> {
     let reader = bolt::Reader::open(file)?;
-    let mut contents = Contents {
+    let mut status = SnapshotStatus {
         hash: 0,
         revision: 0,
         total_keys: 0,
@@ -34,24 +34,24 @@ pub fn of(file: File) -> Result<Contents, BackupError> {
     let mut hash = Crc32c::default();
     let mut live = HashSet::new();
     for bucket in reader.buckets()? {
-        hash.add(&bucket.name);
-        reader.each(&bucket, |key, value| {
-            hash.add(key);
-            hash.add(value);
+        hash.update(&bucket.name);
+        reader.for_each_pair(&bucket, |key, value| {
+            hash.update(key);
+            hash.update(value);
             if bucket.name == schema::KEYS.as_bytes() {
                 let (_, kv) = version::read(key, value)
                     .ok_or(BackupError::Foreign("invalid key-value record"))?;
-                contents.revision = kv.mod_revision;
+                status.revision = kv.mod_revision;
                 if kv.version == 0 {
                     live.remove(&kv.key)
                 } else {
                     live.insert(kv.key)
                 };
             } else if (bucket.name.as_slice(), key) == (b"meta", b"storageVersion") {
-                contents.version = String::from_utf8_lossy(value).into_owned();
+                status.version = String::from_utf8_lossy(value).into_owned();
             }
             Ok::<_, BackupError>(())
         })?;
     }
-    Ok(Contents { hash: hash.finish(), total_keys: live.len() as u64, ..contents })
+    Ok(SnapshotStatus { hash: hash.finish(), total_keys: live.len() as u64, ..status })
 }

@@ -34,34 +34,34 @@ const WITHOUT_EFFECT: [usize; 14] =
 /// The effect of a WAL entry on this store. `Unknown` means that it cannot be converted.
 enum Effect {
     None,
-    Some(Box<Entry>),
+    Apply(Box<Entry>),
     Unknown,
 }
 
 /// Converts the entries that have an effect. The error is the index of the first entry that cannot
-/// be applied. Uncommitted writes are applied only in a single-member cluster (`is_alone`);
+/// be applied. Uncommitted writes are applied only in a single-member cluster (`is_single_member`);
 /// otherwise only etcd can determine their outcome.
 ///
 /// The result always ends at the WAL's last index, so that members migrated together resume at the
 /// same index. If a member resumed at a lower index, its peers would mistake its first writes for
 /// entries that they already have.
-pub fn entries(log: &wal::Log, is_alone: bool) -> Result<Vec<Entry>, u64> {
-    let mut found: Vec<Entry> = Vec::new();
+pub fn entries(log: &wal::Log, is_single_member: bool) -> Result<Vec<Entry>, u64> {
+    let mut converted: Vec<Entry> = Vec::new();
     for entry in &log.entries {
         match effect(entry) {
             Effect::None => {}
-            Effect::Some(applied) if is_alone || entry.index <= log.committed => {
-                found.push(*applied)
+            Effect::Apply(applied) if is_single_member || entry.index <= log.committed => {
+                converted.push(*applied)
             }
-            Effect::Some(_) | Effect::Unknown => return Err(entry.index),
+            Effect::Apply(_) | Effect::Unknown => return Err(entry.index),
         }
     }
     if let Some(last) = log.entries.last().map(|last| log_id(last.index))
-        && found.last().is_none_or(|found| found.log_id != last)
+        && converted.last().is_none_or(|converted| converted.log_id != last)
     {
-        found.push(Entry { log_id: last, payload: Payload::Blank });
+        converted.push(Entry { log_id: last, payload: Payload::Blank });
     }
-    Ok(found)
+    Ok(converted)
 }
 
 fn effect(entry: &wal::Entry) -> Effect {
@@ -86,7 +86,7 @@ fn effect(entry: &wal::Entry) -> Effect {
         ..Default::default()
     };
     let batch = wire_pb::Batch { proposals: vec![proposal] }.encode_to_vec();
-    Effect::Some(Box::new(Entry {
+    Effect::Apply(Box::new(Entry {
         log_id: log_id(entry.index),
         payload: Payload::Normal(Batch(batch.into())),
     }))
@@ -124,14 +124,14 @@ fn operation(field: usize, data: Bytes) -> Option<Operation> {
         9 => Message::decode(data).map(Operation::LeaseRevoke),
         10 => Message::decode(data).map(Operation::Alarm),
         11 => Message::decode(data).map(Operation::LeaseCheckpoint),
-        1000 => Message::decode(data).map(|enable| of_users(Change::Enable(enable))),
-        1011 => Message::decode(data).map(|disable| of_users(Change::Disable(disable))),
+        1000 => Message::decode(data).map(|enable| auth_operation(Change::Enable(enable))),
+        1011 => Message::decode(data).map(|disable| auth_operation(Change::Disable(disable))),
         _ => return None,
     };
     operation.ok()
 }
 
-fn of_users(change: Change) -> Operation {
+fn auth_operation(change: Change) -> Operation {
     Operation::Auth(wire_pb::AuthChange { change: Some(change) })
 }
 
@@ -152,10 +152,14 @@ pub(super) mod tests {
         wal::Entry { index, data: data.into(), ..wal::Entry::default() }
     }
 
-    fn found(entries: Vec<wal::Entry>, committed: u64, is_alone: bool) -> Result<Vec<u64>, u64> {
+    fn replayed_indexes(
+        entries: Vec<wal::Entry>,
+        committed: u64,
+        is_single_member: bool,
+    ) -> Result<Vec<u64>, u64> {
         let log = wal::Log { committed, entries, ..wal::Log::default() };
-        super::entries(&log, is_alone)
-            .map(|found| found.iter().map(|entry| entry.log_id.index).collect())
+        super::entries(&log, is_single_member)
+            .map(|converted| converted.iter().map(|entry| entry.log_id.index).collect())
     }
 
     #[test]
@@ -167,21 +171,31 @@ pub(super) mod tests {
                 &pb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec(),
             )
         };
-        let begun = |index| wal::Entry { index, ..wal::Entry::default() };
+        let blank = |index| wal::Entry { index, ..wal::Entry::default() };
         // etcd 3.4 publishes member attributes with v2 requests.
         let mut published = request(7, 2, b"PUT");
         published.data = [&published.data, &b"\x28\x00"[..]].concat().into();
         let lease = request(8, 9, &pb::LeaseRevokeRequest { id: 9 }.encode_to_vec());
-        assert_eq!(found(vec![put(5), begun(6), published, lease], 8, false), Ok(vec![5, 8]));
         assert_eq!(
-            found(vec![put(5), begun(6), begun(7)], 5, false),
+            replayed_indexes(vec![put(5), blank(6), published, lease], 8, false),
+            Ok(vec![5, 8])
+        );
+        assert_eq!(
+            replayed_indexes(vec![put(5), blank(6), blank(7)], 5, false),
             Ok(vec![5, 7]),
             "all members begin behind the same entry"
         );
-        assert_eq!(found(vec![put(5), put(6)], 5, false), Err(6), "others may know better");
-        assert_eq!(found(vec![put(5), put(6)], 5, true), Ok(vec![5, 6]));
+        assert_eq!(
+            replayed_indexes(vec![put(5), put(6)], 5, false),
+            Err(6),
+            "others may know better"
+        );
+        assert_eq!(replayed_indexes(vec![put(5), put(6)], 5, true), Ok(vec![5, 6]));
         let user = request(5, 1100, b"");
         let member = wal::Entry { kind: 1, ..put(5) };
-        assert_eq!((found(vec![user], 9, true), found(vec![member], 9, true)), (Err(5), Err(5)));
+        assert_eq!(
+            (replayed_indexes(vec![user], 9, true), replayed_indexes(vec![member], 9, true)),
+            (Err(5), Err(5))
+        );
     }
 }

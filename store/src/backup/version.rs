@@ -4,31 +4,39 @@ use kontiki_proto::mvccpb::KeyValue;
 use prost::Message;
 
 /// Suffix of a tombstone's bucket key.
-const REMOVED: u8 = b't';
+const TOMBSTONE_MARKER: u8 = b't';
 /// Limit on a snapshot's revisions and log index, so that the restored store can increment them
 /// without overflow.
 pub const COUNTER_MAX: i64 = i64::MAX - (1 << 56);
 
 /// Encodes a bucket key: revision, sub-revision and tombstone marker.
 #[must_use]
-pub fn key(revision: i64, place: i64, is_removal: bool) -> Vec<u8> {
+pub fn key(revision: i64, sub_revision: i64, is_tombstone: bool) -> Vec<u8> {
     let mut key = revision.to_be_bytes().to_vec();
     key.push(b'_');
-    key.extend_from_slice(&place.to_be_bytes());
-    key.extend(is_removal.then_some(REMOVED));
+    key.extend_from_slice(&sub_revision.to_be_bytes());
+    key.extend(is_tombstone.then_some(TOMBSTONE_MARKER));
     key
 }
 
-/// Decodes a bucket key into revision, sub-revision and tombstone flag; `None` if it is malformed.
+/// A decoded key of the key bucket.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RevisionKey {
+    pub revision: i64,
+    pub sub_revision: i64,
+    pub is_tombstone: bool,
+}
+
+/// Returns `None` if the bucket key is malformed.
 #[must_use]
-pub fn place(key: &[u8]) -> Option<(i64, i64, bool)> {
+pub fn decode_key(key: &[u8]) -> Option<RevisionKey> {
     let (revision, rest) = key.split_first_chunk()?;
-    let (place, end) = rest.strip_prefix(b"_")?.split_first_chunk()?;
+    let (sub_revision, end) = rest.strip_prefix(b"_")?.split_first_chunk()?;
     let revision = i64::from_be_bytes(*revision);
-    let place = i64::from_be_bytes(*place);
-    let is_removal = end == [REMOVED];
-    ((is_removal || end.is_empty()) && (0..=COUNTER_MAX).contains(&revision) && place >= 0)
-        .then_some((revision, place, is_removal))
+    let sub_revision = i64::from_be_bytes(*sub_revision);
+    let is_tombstone = end == [TOMBSTONE_MARKER];
+    ((is_tombstone || end.is_empty()) && (0..=COUNTER_MAX).contains(&revision) && sub_revision >= 0)
+        .then_some(RevisionKey { revision, sub_revision, is_tombstone })
 }
 
 /// Encodes a bucket value. A tombstone stores only its key.
@@ -44,11 +52,11 @@ pub fn value(kv: KeyValue) -> Vec<u8> {
 /// Decodes a bucket entry into its sub-revision and key-value pair.
 #[must_use]
 pub fn read(key: &[u8], value: &[u8]) -> Option<(i64, KeyValue)> {
-    let (revision, place, is_removal) = place(key)?;
+    let RevisionKey { revision, sub_revision, is_tombstone } = decode_key(key)?;
     let kv = KeyValue::decode(value)
         .ok()
-        .filter(|kv| is_removal == (kv.version == 0) || kv.key.is_empty())?;
-    Some((place, KeyValue { mod_revision: revision, ..kv }))
+        .filter(|kv| is_tombstone == (kv.version == 0) || kv.key.is_empty())?;
+    Some((sub_revision, KeyValue { mod_revision: revision, ..kv }))
 }
 
 #[cfg(test)]
@@ -76,14 +84,18 @@ mod tests {
 
     #[test]
     fn malformed_versions_are_rejected() {
-        let sound = key(2, 0, false);
-        for name in
-            [&sound[..16], b"", &[&sound[..], b"x"].concat(), &key(-1, 0, false), &[b'_'; 8]]
-        {
-            assert_eq!(place(name), None, "{name:?}");
+        let valid_key = key(2, 0, false);
+        for name in [
+            &valid_key[..16],
+            b"",
+            &[&valid_key[..], b"x"].concat(),
+            &key(-1, 0, false),
+            &[b'_'; 8],
+        ] {
+            assert_eq!(decode_key(name), None, "{name:?}");
         }
-        let removal = value(KeyValue { key: "k".into(), ..Default::default() });
-        assert_eq!(read(&sound, &removal), None, "version 0 is valid only in a tombstone");
-        assert_eq!(read(&sound, b"\xff"), None);
+        let tombstone = value(KeyValue { key: "k".into(), ..Default::default() });
+        assert_eq!(read(&valid_key, &tombstone), None, "version 0 is valid only in a tombstone");
+        assert_eq!(read(&valid_key, b"\xff"), None);
     }
 }

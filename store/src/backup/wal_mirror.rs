@@ -22,9 +22,9 @@ use crate::state::store::Identity;
 /// Segment size, following etcd.
 const SEGMENT_BYTES: u64 = 64 << 20;
 /// Number of low bits of a request ID that hold its position within the entry.
-const PLACE_BITS: u32 = 16;
+const PROPOSAL_INDEX_BITS: u32 = 16;
 /// Number of entries read from the Raft log at a time.
-const ENTRIES_READ: u64 = 64;
+const BACKFILL_BATCH_ENTRIES: u64 = 64;
 
 /// A partial decoding of a proposal batch.
 #[derive(Clone, PartialEq, Message)]
@@ -72,7 +72,7 @@ struct Request {
 
 impl Request {
     /// `None` if the proposal is not a key or lease operation.
-    fn of(id: u64, proposal: Proposal) -> Option<Self> {
+    fn from_proposal(id: u64, proposal: Proposal) -> Option<Self> {
         if proposal == Proposal::default() {
             return None;
         }
@@ -87,7 +87,7 @@ struct Position {
     /// Sequence number of the last segment, whose length is `bytes`.
     segment: u64,
     bytes: u64,
-    sum: u32,
+    crc: u32,
     /// Index of the last entry written.
     index: u64,
     /// ID of the last request written, used to skip entries that are reapplied after a crash.
@@ -102,13 +102,13 @@ pub struct WalMirror {
     /// Number of segments to retain; zero means unlimited.
     segments_max: u64,
     file: File,
-    at: Position,
+    position: Position,
     /// Records that are not written yet.
     records: Vec<u8>,
     /// Whether all written data has been synced.
     is_synced: bool,
     /// Whether the mirror was created rather than reopened.
-    is_first: bool,
+    is_created: bool,
 }
 
 impl WalMirror {
@@ -139,45 +139,46 @@ impl WalMirror {
             wal::Metadata { member_id: identity.member_id, cluster_id: identity.cluster_id }
                 .encode_to_vec()
                 .into();
-        while let Some((segment, name)) = wal::newest(&dir)? {
+        while let Some((segment, name)) = wal::newest_segment(&dir)? {
             let path = dir.join(name);
             let file = OpenOptions::new().read(true).append(true).open(&path)?;
-            let at = Position { segment, ..end(&file)? };
+            let position = Position { segment, ..end_position(&file)? };
             // A segment without entries does not record the write position, so fall back to the
             // previous segment.
-            if at.index == 0 && segment > 0 {
+            if position.index == 0 && segment > 0 {
                 std::fs::remove_file(path)?;
                 continue;
             }
             // Truncate a tail torn by a crash.
-            file.set_len(at.bytes)?;
+            file.set_len(position.bytes)?;
             let records = Vec::new();
             return Ok(Some(Self {
                 directory: dir,
                 metadata,
                 segments_max,
                 file,
-                at,
+                position,
                 records,
                 is_synced: false,
-                is_first: false,
+                is_created: false,
             }));
         }
-        let file = File::create(dir.join(name(0, 0)))?;
-        let (at, records) = <(Position, Vec<u8>)>::default();
+        let file = File::create(dir.join(segment_name(0, 0)))?;
+        let position = Position::default();
+        let records = Vec::new();
         let mut new = Self {
             directory: dir,
             metadata,
             segments_max,
             file,
-            at,
+            position,
             records,
             is_synced: false,
-            is_first: true,
+            is_created: true,
         };
-        new.begin_segment();
+        new.start_segment();
         // A WAL starts with an empty snapshot record.
-        new.record(SNAPSHOT, Bytes::new());
+        new.append_record(SNAPSHOT, Bytes::new());
         new.write()?;
         Ok(Some(new))
     }
@@ -186,43 +187,43 @@ impl WalMirror {
     ///
     /// # Errors
     /// The write failed. Appending further entries would break the prefix invariant.
-    pub fn add(&mut self, entries: &[Entry]) -> io::Result<()> {
+    pub fn append(&mut self, entries: &[Entry]) -> io::Result<()> {
         for entry in entries {
             let Payload::Normal(batch) = &entry.payload else { continue };
-            for (place, proposal) in (0..).zip(Batch::decode(batch.0.clone())?.proposals) {
-                let id = entry.log_id.index << PLACE_BITS | place;
-                if id > self.at.request
-                    && let Some(request) = Request::of(id, proposal)
+            for (proposal_index, proposal) in (0..).zip(Batch::decode(batch.0.clone())?.proposals) {
+                let id = entry.log_id.index << PROPOSAL_INDEX_BITS | proposal_index;
+                if id > self.position.request
+                    && let Some(request) = Request::from_proposal(id, proposal)
                 {
-                    self.at.request = id;
-                    self.entry(entry.log_id.leader_id.term, request.encode_to_vec().into());
+                    self.position.request = id;
+                    self.append_entry(entry.log_id.leader_id.term, request.encode_to_vec().into());
                 }
             }
         }
         self.write()?;
-        if self.at.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
+        if self.position.bytes < SEGMENT_BYTES { Ok(()) } else { self.next_segment() }
     }
 
     /// Backfills the missing entries before index `end`: entries lost in a power failure or, for a
-    /// new mirror, all entries. `begin` is the first index in the Raft log, and `read` returns the
-    /// entries in a half-open range.
+    /// new mirror, all entries. `first_index` is the first index in the Raft log, and `read`
+    /// returns the entries in a half-open range.
     ///
     /// # Errors
     /// The entries cannot be read or written.
-    pub fn complete(
+    pub fn backfill(
         &mut self,
-        begin: u64,
+        first_index: u64,
         end: u64,
         read: impl Fn(u64, u64) -> io::Result<Vec<Entry>>,
     ) -> io::Result<()> {
-        if self.is_first && begin > 0 {
-            self.skip()?;
+        if self.is_created && first_index > 0 {
+            self.write_gap()?;
         }
-        let mut next = begin.max(self.at.request >> PLACE_BITS);
+        let mut next = first_index.max(self.position.request >> PROPOSAL_INDEX_BITS);
         while next < end {
-            let upto = end.min(next + ENTRIES_READ);
-            self.add(&read(next, upto)?)?;
-            next = upto;
+            let batch_end = end.min(next + BACKFILL_BATCH_ENTRIES);
+            self.append(&read(next, batch_end)?)?;
+            next = batch_end;
         }
         Ok(())
     }
@@ -241,7 +242,7 @@ impl WalMirror {
     ///
     /// # Errors
     /// There are too many open files.
-    pub fn unsynced(&mut self) -> io::Result<Option<File>> {
+    pub fn take_unsynced_file(&mut self) -> io::Result<Option<File>> {
         let is_synced = std::mem::replace(&mut self.is_synced, true);
         (!is_synced).then(|| self.file.try_clone()).transpose()
     }
@@ -250,34 +251,34 @@ impl WalMirror {
     ///
     /// # Errors
     /// The write failed.
-    pub fn skip(&mut self) -> io::Result<()> {
-        self.at.index += 1;
-        self.entry(0, Bytes::new());
+    pub fn write_gap(&mut self) -> io::Result<()> {
+        self.position.index += 1;
+        self.append_entry(0, Bytes::new());
         self.write()
     }
 
-    fn entry(&mut self, term: u64, data: Bytes) {
-        self.at.index += 1;
-        self.record(
+    fn append_entry(&mut self, term: u64, data: Bytes) {
+        self.position.index += 1;
+        self.append_record(
             ENTRY,
-            wal::Entry { term, index: self.at.index, data, ..wal::Entry::default() }
+            wal::Entry { term, index: self.position.index, data, ..wal::Entry::default() }
                 .encode_to_vec()
                 .into(),
         );
     }
 
-    fn record(&mut self, kind: i64, data: Bytes) {
-        self.at.sum = wal::put(kind, data, self.at.sum, &mut self.records);
+    fn append_record(&mut self, kind: i64, data: Bytes) {
+        self.position.crc = wal::append_record(kind, data, self.position.crc, &mut self.records);
     }
 
-    fn begin_segment(&mut self) {
-        self.record(wal::CHECKSUM, Bytes::new());
-        self.record(METADATA, self.metadata.clone());
+    fn start_segment(&mut self) {
+        self.append_record(wal::CHECKSUM, Bytes::new());
+        self.append_record(METADATA, self.metadata.clone());
     }
 
     fn write(&mut self) -> io::Result<()> {
         self.file.write_all(&self.records)?;
-        self.at.bytes += self.records.len() as u64;
+        self.position.bytes += self.records.len() as u64;
         self.is_synced &= self.records.is_empty();
         self.records.clear();
         Ok(())
@@ -285,12 +286,15 @@ impl WalMirror {
 
     fn next_segment(&mut self) -> io::Result<()> {
         self.file.sync_all()?;
-        (self.at.segment, self.at.bytes) = (self.at.segment + 1, 0);
-        self.file = File::create(self.directory.join(name(self.at.segment, self.at.index + 1)))?;
-        self.begin_segment();
+        self.position.segment += 1;
+        self.position.bytes = 0;
+        self.file = File::create(
+            self.directory.join(segment_name(self.position.segment, self.position.index + 1)),
+        )?;
+        self.start_segment();
         self.write()?;
         for (segment, name) in wal::segments(&self.directory)? {
-            if self.segments_max > 0 && segment + self.segments_max <= self.at.segment {
+            if self.segments_max > 0 && segment + self.segments_max <= self.position.segment {
                 std::fs::remove_file(self.directory.join(name))?;
             }
         }
@@ -299,29 +303,32 @@ impl WalMirror {
 }
 
 /// The file name of a segment whose first entry has index `first`.
-fn name(segment: u64, first: u64) -> String {
+fn segment_name(segment: u64, first: u64) -> String {
     format!("{segment:016x}-{first:016x}.wal")
 }
 
 /// The position after a segment's last intact record.
-fn end(file: &File) -> io::Result<Position> {
-    let mut at = Position::default();
+fn end_position(file: &File) -> io::Result<Position> {
+    let mut position = Position::default();
     let mut segment = BufReader::new(file);
-    while let Ok(Some(record)) = wal::record(&mut segment) {
-        let sum =
-            if record.kind == wal::CHECKSUM { record.sum } else { wal::sum(at.sum, &record.data) };
-        if sum != record.sum {
+    while let Ok(Some(record)) = wal::read_record(&mut segment) {
+        let crc = if record.kind == wal::CHECKSUM {
+            record.crc
+        } else {
+            wal::chain_crc(position.crc, &record.data)
+        };
+        if crc != record.crc {
             break;
         }
         if record.kind == ENTRY {
             let wal::Entry { index, data, .. } = wal::Entry::decode(record.data.clone())?;
-            at.index = index;
-            at.request = at.request.max(Request::decode(data)?.id);
+            position.index = index;
+            position.request = position.request.max(Request::decode(data)?.id);
         }
-        at.sum = sum;
-        at.bytes += wal::length(&record) as u64;
+        position.crc = crc;
+        position.bytes += wal::record_bytes(&record) as u64;
     }
-    Ok(at)
+    Ok(position)
 }
 
 #[cfg(test)]
@@ -354,14 +361,14 @@ mod tests {
     }
 
     /// The keys that etcd's reader would find. It stops at the first index gap.
-    fn found(data_dir: &Path) -> Vec<String> {
+    fn mirrored_keys(data_dir: &Path) -> Vec<String> {
         let directory = data_dir.join("member/wal");
         let mut keys = Vec::new();
         let mut segments = wal::segments(&directory).unwrap();
         segments.sort();
         for (_, name) in segments {
             let mut segment = BufReader::new(File::open(directory.join(name)).unwrap());
-            while let Some(record) = wal::record(&mut segment).unwrap() {
+            while let Some(record) = wal::read_record(&mut segment).unwrap() {
                 let Some(entry) = (record.kind == ENTRY)
                     .then(|| wal::Entry::decode(record.data.clone()).unwrap())
                 else {
@@ -382,15 +389,15 @@ mod tests {
     fn each_request_is_mirrored_once_across_crashes() {
         let directory = tempfile::tempdir().unwrap();
         let open = || open(directory.path(), false).unwrap();
-        let mut transcript = open();
-        transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"])]).unwrap();
+        let mut mirror = open();
+        mirror.append(&[entry(3, &["a", "b"]), entry(4, &["c"])]).unwrap();
         // The last write is torn, and some entries are reapplied.
-        let path = directory.path().join("member/wal").join(name(0, 0));
+        let path = directory.path().join("member/wal").join(segment_name(0, 0));
         let length = std::fs::metadata(&path).unwrap().len();
         File::options().write(true).open(&path).unwrap().set_len(length - 3).unwrap();
-        let mut transcript = open();
-        transcript.add(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
-        assert_eq!(found(directory.path()), ["a", "b", "c", "d"]);
+        let mut mirror = open();
+        mirror.append(&[entry(3, &["a", "b"]), entry(4, &["c"]), entry(6, &["d"])]).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), ["a", "b", "c", "d"]);
         let log = wal::read_after(&directory.path().join("member/wal"), 3).unwrap().unwrap();
         assert_eq!(
             (log.member_id, log.cluster_id, log.entries.len()),
@@ -399,18 +406,22 @@ mod tests {
         );
         // The mirror continues across segment rotations, and old segments are removed.
         open().next_segment().unwrap();
-        let mut transcript = open();
-        transcript.add(&[entry(6, &["d"])]).unwrap();
-        transcript.next_segment().unwrap();
-        transcript.add(&[entry(6, &["d"]), entry(7, &["e"])]).unwrap();
-        assert_eq!(found(directory.path()), ["a", "b", "c", "d", "e"]);
-        drop(transcript);
-        let mut transcript = open();
-        transcript.skip().unwrap();
-        transcript.add(&[entry(9, &["f"])]).unwrap();
-        assert_eq!(found(directory.path()), ["a", "b", "c", "d", "e"], "there is a gap before f");
+        let mut mirror = open();
+        mirror.append(&[entry(6, &["d"])]).unwrap();
+        mirror.next_segment().unwrap();
+        mirror.append(&[entry(6, &["d"]), entry(7, &["e"])]).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), ["a", "b", "c", "d", "e"]);
+        drop(mirror);
+        let mut mirror = open();
+        mirror.write_gap().unwrap();
+        mirror.append(&[entry(9, &["f"])]).unwrap();
+        assert_eq!(
+            mirrored_keys(directory.path()),
+            ["a", "b", "c", "d", "e"],
+            "there is a gap before f"
+        );
         for _ in 0..3 {
-            transcript.next_segment().unwrap();
+            mirror.next_segment().unwrap();
         }
         assert_eq!(wal::segments(&directory.path().join("member/wal")).unwrap().len(), 3);
     }
@@ -419,57 +430,57 @@ mod tests {
     fn entries_lost_in_power_failure_are_backfilled_from_raft_log() {
         let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a", "b"]), entry(4, &["c"]), entry(90, &["d"]), entry(91, &["e"])];
-        let read = |from, upto| {
+        let read = |from, batch_end| {
             Ok(log
                 .iter()
-                .filter(|entry| (from..upto).contains(&entry.log_id.index))
+                .filter(|entry| (from..batch_end).contains(&entry.log_id.index))
                 .cloned()
                 .collect())
         };
-        let mut transcript = open(directory.path(), false).unwrap();
-        transcript.add(&log[..1]).unwrap();
-        let synced = transcript.unsynced().unwrap().unwrap().metadata().unwrap().len();
+        let mut mirror = open(directory.path(), false).unwrap();
+        mirror.append(&log[..1]).unwrap();
+        let synced = mirror.take_unsynced_file().unwrap().unwrap().metadata().unwrap().len();
         assert!(
-            transcript.unsynced().unwrap().is_none(),
+            mirror.take_unsynced_file().unwrap().is_none(),
             "nothing was written since the last sync"
         );
-        transcript.add(&log[1..]).unwrap();
-        transcript.unsynced().unwrap().unwrap().set_len(synced).unwrap();
+        mirror.append(&log[1..]).unwrap();
+        mirror.take_unsynced_file().unwrap().unwrap().set_len(synced).unwrap();
         // Entry 91 has not been applied yet, so it is not backfilled.
-        open(directory.path(), false).unwrap().complete(0, 91, read).unwrap();
-        assert_eq!(found(directory.path()), ["a", "b", "c", "d"]);
+        open(directory.path(), false).unwrap().backfill(0, 91, read).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), ["a", "b", "c", "d"]);
     }
 
     #[test]
     fn unmirrored_entries_leave_a_detectable_gap() {
         let directory = tempfile::tempdir().unwrap();
         let log = [entry(3, &["a"]), entry(4, &["b"]), entry(5, &["c"])];
-        let read = |from, upto| {
+        let read = |from, batch_end| {
             Ok(log
                 .iter()
-                .filter(|entry| (from..upto).contains(&entry.log_id.index))
+                .filter(|entry| (from..batch_end).contains(&entry.log_id.index))
                 .cloned()
                 .collect())
         };
-        let mut transcript = open(directory.path(), false).unwrap();
-        transcript.add(&log[..1]).unwrap();
+        let mut mirror = open(directory.path(), false).unwrap();
+        mirror.append(&log[..1]).unwrap();
         // The disk was full for a while, and the Raft log has since been purged up to the last
         // entry.
-        transcript.remove();
-        let mut transcript = open(directory.path(), false).unwrap();
-        transcript.complete(5, 6, read).unwrap();
-        assert_eq!(found(directory.path()), Vec::<String>::new());
-        transcript.remove();
-        open(directory.path(), false).unwrap().complete(0, 6, read).unwrap();
-        assert_eq!(found(directory.path()), ["a", "b", "c"]);
+        mirror.remove();
+        let mut mirror = open(directory.path(), false).unwrap();
+        mirror.backfill(5, 6, read).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), Vec::<String>::new());
+        mirror.remove();
+        open(directory.path(), false).unwrap().backfill(0, 6, read).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), ["a", "b", "c"]);
     }
 
     #[test]
     fn new_member_discards_existing_mirror() {
         let directory = tempfile::tempdir().unwrap();
-        open(directory.path(), true).unwrap().add(&[entry(3, &["a"])]).unwrap();
-        open(directory.path(), true).unwrap().add(&[entry(3, &["b"])]).unwrap();
-        assert_eq!(found(directory.path()), ["b"]);
+        open(directory.path(), true).unwrap().append(&[entry(3, &["a"])]).unwrap();
+        open(directory.path(), true).unwrap().append(&[entry(3, &["b"])]).unwrap();
+        assert_eq!(mirrored_keys(directory.path()), ["b"]);
     }
 
     #[test]

@@ -23,41 +23,47 @@ use crate::state::rocks::Budget;
 use crate::state::store::State;
 
 /// Writes a member's applied state to an unlinked file, and returns the file and its length. Polls
-/// `is_wanted` for cancellation. Blocks.
-pub fn write(state: &State, is_wanted: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
+/// `keep_going` for cancellation. Blocks.
+pub fn write(state: &State, keep_going: &dyn Fn() -> bool) -> Result<(File, u64), BackupError> {
     let directory = state.outgoing_directory();
     std::fs::create_dir(directory.path())?;
     let checkpoint = directory.path().join("state");
     state.database().checkpoint(&checkpoint)?;
     let database = Database::open(&checkpoint, &Budget::new(ROCKSDB_BYTES))?;
-    let written = write_database(&database, directory.path(), is_wanted);
+    let written = write_database(&database, directory.path(), keep_going);
     drop(database);
     directory.remove();
     written
 }
 
-/// Exports a database that the caller uses exclusively. Temporary files are created in `folder`.
+/// Exports a database that the caller uses exclusively. Temporary files are created in `directory`.
 pub fn write_database(
     database: &Database,
-    folder: &Path,
-    is_wanted: &dyn Fn() -> bool,
+    directory: &Path,
+    keep_going: &dyn Fn() -> bool,
 ) -> Result<(File, u64), BackupError> {
     let memory = database.load()?;
     // Compacted history must not be exported, and a member removes it only gradually.
-    compact::delete_obsolete(database, memory.compacted, compact::BATCH_SIZE, |_| is_wanted())?;
-    let mut writer = bolt::Writer::new(BufWriter::new(create(&folder.join("db"))?))?;
+    compact::delete_obsolete(database, memory.compacted, compact::BATCH_SIZE, |_| keep_going())?;
+    let mut writer = bolt::Writer::new(BufWriter::new(create(&directory.join("db"))?))?;
     for (name, pairs) in schema::buckets(&memory).map_err(io::Error::from)? {
         writer.bucket(name.as_bytes(), |put| match name {
             KEYS_BUCKET => {
-                let sorted = sort(database, create(&folder.join("sorted"))?, is_wanted)?;
-                order::each(database, sorted, memory.compacted, &mut |place, change| {
-                    check(is_wanted)?;
-                    let kv = key_value(change).ok_or(StateError::Damaged("version"))?;
-                    Ok(put(
-                        &version::key(kv.mod_revision, place, kv.version == 0),
-                        &version::value(kv),
-                    )?)
-                })
+                let sorted =
+                    sort_changes(database, create(&directory.join("sorted"))?, keep_going)?;
+                order::for_each_change(
+                    database,
+                    sorted,
+                    memory.compacted,
+                    &mut |sub_revision, change| {
+                        check_cancelled(keep_going)?;
+                        let kv = key_value(change).ok_or(StateError::Damaged("version"))?;
+                        Ok(put(
+                            &version::key(kv.mod_revision, sub_revision, kv.version == 0),
+                            &version::value(kv),
+                        )?)
+                    },
+                )
             }
             _ => Ok(pairs.iter().try_for_each(|(key, value)| put(key, value))?),
         })?;
@@ -70,34 +76,34 @@ fn create(path: &Path) -> io::Result<File> {
     File::options().read(true).write(true).create_new(true).open(path)
 }
 
-fn check(is_wanted: &dyn Fn() -> bool) -> Result<(), BackupError> {
-    if is_wanted() { Ok(()) } else { Err(BackupError::Unwanted) }
+fn check_cancelled(keep_going: &dyn Fn() -> bool) -> Result<(), BackupError> {
+    if keep_going() { Ok(()) } else { Err(BackupError::Unwanted) }
 }
 
-fn sort(
+fn sort_changes(
     database: &Database,
     file: File,
-    is_wanted: &dyn Fn() -> bool,
+    keep_going: &dyn Fn() -> bool,
 ) -> Result<Sorted, BackupError> {
     let mut sorter = Sorter::new(file);
     let mut options = ReadOptions::default();
     options.set_total_order_seek(true);
-    let mut stored = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
-    stored.seek_to_first();
+    let mut iterator = database.db.raw_iterator_cf_opt(&database.family(KEYS)?, options);
+    iterator.seek_to_first();
     let mut record = Vec::new();
-    while let Some((key, value)) = stored.item() {
+    while let Some((key, value)) = iterator.item() {
         let (key, revision) = keys::split(key).ok_or(StateError::Damaged("key"))?;
-        Change::write(key, value, value, &mut record);
+        Change::encode(key, value, value, &mut record);
         sorter.add(revision, &record)?;
-        check(is_wanted)?;
-        stored.next();
+        check_cancelled(keep_going)?;
+        iterator.next();
     }
-    stored.status().map_err(StateError::from)?;
+    iterator.status().map_err(StateError::from)?;
     Ok(sorter.finish()?)
 }
 
 fn key_value(change: &Change) -> Option<KeyValue> {
-    let (key, record) = change.parts()?;
+    let (key, record) = change.key_and_payload()?;
     keys::key_value(
         Bytes::copy_from_slice(&keys::unescaped(key)),
         change.revision,

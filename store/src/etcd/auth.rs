@@ -22,7 +22,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthEnableRequest>,
     ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-        let header = self.change(request, Change::Enable).await?;
+        let header = self.apply_change(request, Change::Enable).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
     }
 
@@ -30,7 +30,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthDisableRequest>,
     ) -> Result<Response<pb::AuthDisableResponse>, Status> {
-        let header = self.change(request, Change::Disable).await?;
+        let header = self.apply_change(request, Change::Disable).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
     }
 
@@ -38,7 +38,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
     ) -> Result<Response<pb::AuthUserDeleteResponse>, Status> {
-        let header = self.change(request, Change::UserDelete).await?;
+        let header = self.apply_change(request, Change::UserDelete).await?;
         Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
@@ -46,7 +46,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
     ) -> Result<Response<pb::AuthUserGrantRoleResponse>, Status> {
-        let header = self.change(request, Change::UserGrantRole).await?;
+        let header = self.apply_change(request, Change::UserGrantRole).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
@@ -54,7 +54,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
     ) -> Result<Response<pb::AuthUserRevokeRoleResponse>, Status> {
-        let header = self.change(request, Change::UserRevokeRole).await?;
+        let header = self.apply_change(request, Change::UserRevokeRole).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
@@ -62,7 +62,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleAddRequest>,
     ) -> Result<Response<pb::AuthRoleAddResponse>, Status> {
-        let header = self.change(request, Change::RoleAdd).await?;
+        let header = self.apply_change(request, Change::RoleAdd).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
@@ -70,7 +70,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
     ) -> Result<Response<pb::AuthRoleDeleteResponse>, Status> {
-        let header = self.change(request, Change::RoleDelete).await?;
+        let header = self.apply_change(request, Change::RoleDelete).await?;
         Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
@@ -78,7 +78,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
     ) -> Result<Response<pb::AuthRoleGrantPermissionResponse>, Status> {
-        let header = self.change(request, Change::RoleGrant).await?;
+        let header = self.apply_change(request, Change::RoleGrant).await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse { header }))
     }
 
@@ -86,7 +86,7 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
     ) -> Result<Response<pb::AuthRoleRevokePermissionResponse>, Status> {
-        let header = self.change(request, Change::RoleRevoke).await?;
+        let header = self.apply_change(request, Change::RoleRevoke).await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse { header }))
     }
 
@@ -94,8 +94,8 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthStatusRequest>,
     ) -> Result<Response<pb::AuthStatusResponse>, Status> {
-        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
-        auth.admin(&caller)?;
+        let (caller, auth) = self.linearizable_auth(Credentials::from_request(&request)).await?;
+        auth.check_admin(&caller)?;
         Ok(Response::new(pb::AuthStatusResponse {
             header: self.header(),
             enabled: auth.enabled,
@@ -113,15 +113,16 @@ impl pb::auth_server::Auth for Services {
             // Linearizable read, to see changes just made through another member.
             self.handle.read_index().await?;
             let auth = self.auth();
-            let hash = auth.password_of(&request.name)?.to_owned();
+            let hash = auth.password_hash(&request.name)?.to_owned();
             let password = request.password.clone();
-            let right = blocking(move || bcrypt::verify(password, &hash)).await?;
-            if !right.unwrap_or(false) {
+            let verified = blocking(move || bcrypt::verify(password, &hash)).await?;
+            if !verified.unwrap_or(false) {
                 return Err(Error::AuthFailed.into());
             }
             let index = *state.applied_index().borrow();
-            let token = state.tokens().make(&request.name, auth.revision, index, unix_seconds())?;
-            if state.tokens().are_remembered() {
+            let token =
+                state.tokens().issue(&request.name, auth.revision, index, unix_seconds())?;
+            if state.tokens().needs_replication() {
                 // Replicate the token before the client can present it to any member.
                 let change =
                     wire_pb::AuthToken { user: request.name.clone(), token: token.clone() };
@@ -145,11 +146,12 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserAddRequest>,
     ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
-        let without = request.options.is_some_and(|options| options.no_password);
-        request.hashed_password = if without { String::new() } else { self.hash(password).await? };
+        let no_password = request.options.is_some_and(|options| options.no_password);
+        request.hashed_password =
+            if no_password { String::new() } else { self.hash(password).await? };
         let header = handle.auth_change(Change::UserAdd(request)).await?;
         Ok(Response::new(pb::AuthUserAddResponse { header: Some(header) }))
     }
@@ -158,13 +160,13 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
     ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let mut request = request.into_inner();
         let password = std::mem::take(&mut request.password);
         // Unlike in `user_add`, an empty password means that the client-supplied hash is used. If
         // the hash is empty too, password login is disabled.
         request.hashed_password = if password.is_empty() {
-            given_hash(&request.hashed_password)?
+            decode_password_hash(&request.hashed_password)?
         } else {
             self.hash(password).await?
         };
@@ -176,12 +178,12 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserGetRequest>,
     ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
-        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
+        let (caller, auth) = self.linearizable_auth(Credentials::from_request(&request)).await?;
         let name = request.into_inner().name;
         // Users may read their own record.
-        let own = matches!(&caller, Caller::User { name: caller, .. } if **caller == *name);
-        if !own {
-            auth.admin(&caller)?;
+        let is_self = matches!(&caller, Caller::User { name: caller, .. } if **caller == *name);
+        if !is_self {
+            auth.check_admin(&caller)?;
         }
         let user = auth.users.get(&name).ok_or(Error::UserNotFound)?;
         Ok(Response::new(pb::AuthUserGetResponse {
@@ -194,8 +196,8 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthUserListRequest>,
     ) -> Result<Response<pb::AuthUserListResponse>, Status> {
-        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
-        auth.admin(&caller)?;
+        let (caller, auth) = self.linearizable_auth(Credentials::from_request(&request)).await?;
+        auth.check_admin(&caller)?;
         let users = auth.users.keys().cloned().collect();
         Ok(Response::new(pb::AuthUserListResponse { header: self.header(), users }))
     }
@@ -204,18 +206,18 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleGetRequest>,
     ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
-        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
+        let (caller, auth) = self.linearizable_auth(Credentials::from_request(&request)).await?;
         let role = request.into_inner().role;
-        let has = auth
+        let has_role = auth
             .user(&caller)
             .is_ok_and(|user| user.is_some_and(|user| user.roles.contains(&role)));
-        if !has {
-            auth.admin(&caller)?;
+        if !has_role {
+            auth.check_admin(&caller)?;
         }
         let permissions = auth.roles.get(&role).cloned();
         let mut perm = permissions.ok_or(Error::RoleNotFound)?;
         if role == ROOT {
-            perm = vec![everything()];
+            perm = vec![root_permission()];
         }
         Ok(Response::new(pb::AuthRoleGetResponse { header: self.header(), perm }))
     }
@@ -224,8 +226,8 @@ impl pb::auth_server::Auth for Services {
         &self,
         request: Request<pb::AuthRoleListRequest>,
     ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
-        let (caller, auth) = self.asked(Credentials::of(&request)).await?;
-        auth.admin(&caller)?;
+        let (caller, auth) = self.linearizable_auth(Credentials::from_request(&request)).await?;
+        auth.check_admin(&caller)?;
         let roles = auth.roles.keys().cloned().collect();
         Ok(Response::new(pb::AuthRoleListResponse { header: self.header(), roles }))
     }
@@ -233,20 +235,23 @@ impl pb::auth_server::Auth for Services {
 
 impl Services {
     /// Applies one auth change on behalf of the request's caller.
-    async fn change<T>(
+    async fn apply_change<T>(
         &self,
         request: Request<T>,
         change: impl FnOnce(T) -> Change,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         Ok(Some(handle.auth_change(change(request.into_inner())).await?))
     }
 
     /// Returns the caller and the auth state after a linearizable read, which includes changes just
     /// made through another member.
-    async fn asked(&self, shown: Credentials) -> Result<(Caller, Arc<Auth>), Error> {
+    async fn linearizable_auth(
+        &self,
+        credentials: Credentials,
+    ) -> Result<(Caller, Arc<Auth>), Error> {
         self.handle.read_index().await?;
-        Ok((self.caller(&shown).await?.by_name(), self.auth()))
+        Ok((self.caller(&credentials).await?.without_revision(), self.auth()))
     }
 
     fn auth(&self) -> Arc<Auth> {
@@ -262,7 +267,7 @@ impl Services {
 }
 
 /// The permission that etcd reports for the role `root`: all keys.
-fn everything() -> authpb::Permission {
+fn root_permission() -> authpb::Permission {
     authpb::Permission {
         perm_type: Type::Readwrite.into(),
         key: Bytes::new(),
@@ -271,11 +276,11 @@ fn everything() -> authpb::Permission {
 }
 
 /// Decodes a base64 password hash supplied by the client.
-fn given_hash(text: &str) -> Result<String, Status> {
-    let refused =
+fn decode_password_hash(text: &str) -> Result<String, Status> {
+    let invalid =
         |_| Status::unknown("auth: authentication failed, password was given for no password user");
     Ok(String::from_utf8_lossy(
-        &BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(refused)?,
+        &BASE64_STANDARD.decode(text.replace(['\r', '\n'], "")).map_err(invalid)?,
     )
     .into_owned())
 }

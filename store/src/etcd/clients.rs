@@ -15,21 +15,21 @@ const VERSIONS_MAX: usize = 32;
 
 /// Request counters for all client API versions.
 #[derive(Default)]
-pub(super) struct Clients {
+pub(super) struct ClientVersions {
     requests: Family<[(&'static str, String); 2], Counter>,
-    known: Mutex<Vec<Arc<Client>>>,
+    versions: Mutex<Vec<Arc<VersionCounters>>>,
 }
 
 /// Request counters for one client API version, looked up once per connection.
-pub(super) struct Client {
+pub(super) struct VersionCounters {
     version: Option<HeaderValue>,
     unary: Counter,
     streams: Counter,
 }
 
-impl Client {
+impl VersionCounters {
     /// Whether a request carries this version.
-    pub(super) fn sends(&self, headers: &HeaderMap) -> bool {
+    pub(super) fn matches(&self, headers: &HeaderMap) -> bool {
         self.version.as_ref() == headers.get(VERSION)
     }
 
@@ -39,30 +39,30 @@ impl Client {
     }
 }
 
-impl Clients {
+impl ClientVersions {
     /// The counters for a request's version.
-    pub(super) fn of(&self, headers: &HeaderMap) -> Arc<Client> {
-        let mut known = self.known.lock();
-        if let Some(client) = known.iter().find(|client| client.sends(headers)) {
+    pub(super) fn for_headers(&self, headers: &HeaderMap) -> Arc<VersionCounters> {
+        let mut versions = self.versions.lock();
+        if let Some(client) = versions.iter().find(|client| client.matches(headers)) {
             return client.clone();
         }
         let version = headers.get(VERSION);
-        let is_one_more = known.len() < VERSIONS_MAX;
+        let has_capacity = versions.len() < VERSIONS_MAX;
         let name = version
             .and_then(|version| version.to_str().ok())
-            .filter(|_| is_one_more)
+            .filter(|_| has_capacity)
             .unwrap_or("unknown");
         let requests = |kind: &str| {
             let labels = [("client_api_version", name.to_owned()), ("type", kind.to_owned())];
             self.requests.get_or_create(&labels).clone()
         };
-        let client = Arc::new(Client {
+        let client = Arc::new(VersionCounters {
             version: version.cloned(),
             unary: requests("unary"),
             streams: requests("stream"),
         });
-        if is_one_more {
-            known.push(client.clone());
+        if has_capacity {
+            versions.push(client.clone());
         }
         client
     }
@@ -83,26 +83,26 @@ mod tests {
 
     #[test]
     fn version_label_cardinality_is_bounded() {
-        let clients = Clients::default();
+        let clients = ClientVersions::default();
         let headers = |version: &str| {
             HeaderMap::from_iter([(VERSION, HeaderValue::from_str(version).unwrap())])
         };
-        clients.of(&headers("3.6")).count(true);
-        clients.of(&headers("3.6")).count(true);
-        clients.of(&headers("3.5")).count(false);
-        clients.of(&HeaderMap::new()).count(true);
-        for made_up in 0..2 * VERSIONS_MAX {
-            clients.of(&headers(&format!("x{made_up}"))).count(true);
+        clients.for_headers(&headers("3.6")).count(true);
+        clients.for_headers(&headers("3.6")).count(true);
+        clients.for_headers(&headers("3.5")).count(false);
+        clients.for_headers(&HeaderMap::new()).count(true);
+        for index in 0..2 * VERSIONS_MAX {
+            clients.for_headers(&headers(&format!("x{index}"))).count(true);
         }
         let mut registry = Registry::default();
         clients.register(&mut registry);
-        let page = kontiki_metrics::text(&registry).unwrap();
+        let text = kontiki_metrics::text(&registry).unwrap();
         let count = |version: &str, kind: &str| {
             let name = format!(
                 "etcd_server_client_requests_total{{client_api_version=\"{version}\",\
                  type=\"{kind}\"}} "
             );
-            page.lines()
+            text.lines()
                 .find_map(|line| line.strip_prefix(&name))
                 .map(|count| count.parse::<usize>().unwrap())
         };
@@ -112,6 +112,6 @@ mod tests {
             Some(1 + VERSIONS_MAX + 3),
             "versions beyond the limit are counted as unknown"
         );
-        assert!(page.lines().count() <= 2 + 2 * VERSIONS_MAX);
+        assert!(text.lines().count() <= 2 + 2 * VERSIONS_MAX);
     }
 }

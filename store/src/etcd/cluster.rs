@@ -12,7 +12,7 @@ use crate::kv::Kv;
 use crate::service::{Handle, members};
 
 /// The response header and member list after a change. As in etcd, the header has no revision.
-fn after(handle: &Handle) -> (Option<pb::ResponseHeader>, Vec<pb::Member>) {
+fn header_and_members(handle: &Handle) -> (Option<pb::ResponseHeader>, Vec<pb::Member>) {
     (Some(handle.header(0)), handle.members())
 }
 
@@ -22,7 +22,7 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.of(&request).await?.check_authenticated()?;
+        self.handle_for(&request).await?.check_authenticated()?;
         if request.into_inner().linearizable {
             self.handle.read_index().await?;
         }
@@ -33,11 +33,11 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let request = request.into_inner();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_nanos());
         let member = handle.member_add(request.peer_ur_ls, request.is_learner, now).await?;
-        let (header, members) = after(&handle);
+        let (header, members) = header_and_members(&handle);
         tracing::info!(
             id = format!("{:x}", member.id),
             learner = member.is_learner,
@@ -50,10 +50,10 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let id = request.into_inner().id;
         handle.member_change(Change::Remove(id)).await?;
-        let (header, mut members) = after(&handle);
+        let (header, mut members) = header_and_members(&handle);
         // A member that removed itself does not receive the commit of that change, so it may still
         // list itself.
         members.retain(|member| member.id != id);
@@ -65,13 +65,13 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let request = request.into_inner();
         members::check_urls(&request.peer_ur_ls).map_err(Status::from)?;
         let member =
             wire_pb::Member { id: request.id, peer_urls: request.peer_ur_ls, ..Default::default() };
         handle.member_change(Change::Update(member)).await?;
-        let (header, members) = after(&handle);
+        let (header, members) = header_and_members(&handle);
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -79,9 +79,9 @@ impl pb::cluster_server::Cluster for Services {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         handle.member_change(Change::Promote(request.into_inner().id)).await?;
-        let (header, members) = after(&handle);
+        let (header, members) = header_and_members(&handle);
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

@@ -7,7 +7,7 @@ const ANY: &str = "*";
 
 /// The `Access-Control-Allow-Origin` value for a request; `None` if its origin is not allowed. An
 /// empty list allows all origins.
-pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
+pub(super) fn allowed_origin(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
     if origins.is_empty() || origins.iter().any(|origin| origin == ANY) {
         return Some(HeaderValue::from_static(ANY));
     }
@@ -18,13 +18,13 @@ pub(super) fn allowed(origins: &[String], request: &HeaderMap) -> Option<HeaderV
 }
 
 /// Adds the CORS headers that allow `origin` to a response.
-pub(super) fn allow(answer: &mut HeaderMap, origin: HeaderValue) {
-    answer.insert(
+pub(super) fn add_headers(response: &mut HeaderMap, origin: HeaderValue) {
+    response.insert(
         header::ACCESS_CONTROL_ALLOW_METHODS,
         HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
     );
-    answer.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    answer.insert(
+    response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+    response.insert(
         header::ACCESS_CONTROL_ALLOW_HEADERS,
         HeaderValue::from_static("accept, content-type, authorization"),
     );
@@ -42,9 +42,9 @@ mod tests {
                 .map(|origin| (header::ORIGIN, HeaderValue::from_static(origin)))
                 .into_iter()
                 .collect();
-            let found = allowed(&origins, &request);
+            let actual = allowed_origin(&origins, &request);
             assert_eq!(
-                found.as_ref().map(HeaderValue::as_bytes),
+                actual.as_ref().map(HeaderValue::as_bytes),
                 expected.map(str::as_bytes),
                 "{origins:?} {origin:?}"
             );

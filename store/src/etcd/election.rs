@@ -13,13 +13,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::queue::{self, Taken, Waiting};
+use super::queue::{self, DequeueGuard, Enqueued};
 use crate::error::Error;
 use crate::kv::Kv;
 use crate::service::Handle;
 
 /// Maximum number of proclamations queued for an observer.
-const PROCLAMATIONS_WAITING_MAX: usize = 16;
+const QUEUED_PROCLAMATIONS_MAX: usize = 16;
 
 type Proclamations = mpsc::Sender<Result<election::LeaderResponse, Status>>;
 
@@ -29,18 +29,18 @@ impl election::election_server::Election for Services {
         &self,
         request: Request<election::CampaignRequest>,
     ) -> Result<Response<election::CampaignResponse>, Status> {
-        let store = self.of(&request).await?;
+        let store = self.handle_for(&request).await?;
         let election::CampaignRequest { name, lease, value } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let Taken { place, before, mut header, .. } =
-            queue::take(&store, &name, lease, value.clone()).await?;
-        let waiting = Waiting::new(&store, &place);
-        if before.is_some_and(|before| before.value != value) {
-            header = proclaim(&store, &place.key, place.revision, place.lease, value).await?;
+        let Enqueued { entry, existing, mut header, .. } =
+            queue::enqueue(&store, &name, lease, value.clone()).await?;
+        let guard = DequeueGuard::new(&store, &entry);
+        if existing.is_some_and(|existing| existing.value != value) {
+            header = proclaim(&store, &entry.key, entry.revision, entry.lease, value).await?;
         }
-        queue::wait(&store, &name, &place).await?;
-        waiting.arrived();
-        let leader = election::LeaderKey { name, key: place.key, rev: place.revision, lease };
+        queue::wait_until_head(&store, &name, &entry).await?;
+        guard.disarm();
+        let leader = election::LeaderKey { name, key: entry.key, rev: entry.revision, lease };
         Ok(Response::new(election::CampaignResponse { header, leader: Some(leader) }))
     }
 
@@ -48,9 +48,9 @@ impl election::election_server::Election for Services {
         &self,
         request: Request<election::ProclaimRequest>,
     ) -> Result<Response<election::ProclaimResponse>, Status> {
-        let store = self.of(&request).await?;
+        let store = self.handle_for(&request).await?;
         let election::ProclaimRequest { leader, value } = request.into_inner();
-        let leader = given(leader)?;
+        let leader = require_leader_key(leader)?;
         let header = proclaim(&store, &leader.key, leader.rev, leader.lease, value).await?;
         Ok(Response::new(election::ProclaimResponse { header }))
     }
@@ -59,8 +59,8 @@ impl election::election_server::Election for Services {
         &self,
         request: Request<election::LeaderRequest>,
     ) -> Result<Response<election::LeaderResponse>, Status> {
-        let store = self.of(&request).await?;
-        let (kv, header) = queue::first(&store, &request.into_inner().name).await?;
+        let store = self.handle_for(&request).await?;
+        let (kv, header) = queue::head(&store, &request.into_inner().name).await?;
         let kv = Some(kv.ok_or_else(|| Status::unknown("election: no leader"))?);
         Ok(Response::new(election::LeaderResponse { header, kv }))
     }
@@ -72,11 +72,11 @@ impl election::election_server::Election for Services {
         &self,
         request: Request<election::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let store = self.of(&request).await?;
+        let store = self.handle_for(&request).await?;
         let name = request.into_inner().name;
-        let (sender, proclamations) = mpsc::channel(PROCLAMATIONS_WAITING_MAX);
+        let (sender, proclamations) = mpsc::channel(QUEUED_PROCLAMATIONS_MAX);
         tokio::spawn(async move {
-            let observing = async {
+            let observe_loop = async {
                 loop {
                     if let Err(error) = observe(&store, &name, &sender).await {
                         drop(sender.send(Err(error.into())).await);
@@ -85,7 +85,7 @@ impl election::election_server::Election for Services {
                 }
             };
             tokio::select! {
-                () = observing => {}
+                () = observe_loop => {}
                 () = sender.closed() => {}
             }
         });
@@ -96,14 +96,14 @@ impl election::election_server::Election for Services {
         &self,
         request: Request<election::ResignRequest>,
     ) -> Result<Response<election::ResignResponse>, Status> {
-        let store = self.of(&request).await?;
-        let leader = given(request.into_inner().leader)?;
-        let header = queue::leave(&store, &leader.key, leader.rev).await?;
+        let store = self.handle_for(&request).await?;
+        let leader = require_leader_key(request.into_inner().leader)?;
+        let header = queue::dequeue(&store, &leader.key, leader.rev).await?;
         Ok(Response::new(election::ResignResponse { header }))
     }
 }
 
-fn given(leader: Option<election::LeaderKey>) -> Result<election::LeaderKey, Status> {
+fn require_leader_key(leader: Option<election::LeaderKey>) -> Result<election::LeaderKey, Status> {
     leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
 }
 
@@ -116,20 +116,21 @@ async fn proclaim(
 ) -> Result<Option<pb::ResponseHeader>, Status> {
     let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
     let (held, header) =
-        queue::while_held(store, key, revision, pb::request_op::Request::RequestPut(put)).await?;
+        queue::txn_if_queued(store, key, revision, pb::request_op::Request::RequestPut(put))
+            .await?;
     if held { Ok(header) } else { Err(Status::unknown("election: not leader")) }
 }
 
 /// Streams one leader's proclamations until it loses leadership.
 async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Result<(), Error> {
     let revision = |header: Option<pb::ResponseHeader>| header.map_or(0, |header| header.revision);
-    let (leader, header) = match queue::first(store, name).await? {
-        (None, header) => queue::filled(store, name, revision(header) + 1).await?,
-        found => found,
+    let (leader, header) = match queue::head(store, name).await? {
+        (None, header) => queue::wait_for_first_entry(store, name, revision(header) + 1).await?,
+        current => current,
     };
     let Some(leader) = leader else { return Ok(()) };
     let key = leader.key.clone();
-    tell(observer, header, leader).await?;
+    send_proclamation(observer, header, leader).await?;
     let request =
         pb::WatchCreateRequest { key, start_revision: revision(header) + 1, ..Default::default() };
     let mut events = store.watch(request).await?;
@@ -142,12 +143,12 @@ async fn observe(store: &Handle, name: &[u8], observer: &Proclamations) -> Resul
             let Some(kv) = event.kv.filter(|_| event.r#type == EventType::Put as i32) else {
                 return Ok(());
             };
-            tell(observer, response.header, kv).await?;
+            send_proclamation(observer, response.header, kv).await?;
         }
     }
 }
 
-async fn tell(
+async fn send_proclamation(
     observer: &Proclamations,
     header: Option<pb::ResponseHeader>,
     kv: kontiki_proto::mvccpb::KeyValue,

@@ -31,9 +31,9 @@ type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A hyper executor that queues new calls for the connection's task.
 #[derive(Clone, Default)]
-pub(super) struct Calls(Arc<Mutex<Vec<Call>>>);
+pub(super) struct CallExecutor(Arc<Mutex<Vec<Call>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallExecutor {
     fn execute(&self, call: F) {
         self.0.lock().push(Box::pin(call));
     }
@@ -44,7 +44,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
 #[derive(Default)]
 struct Task {
     waker: AtomicWaker,
-    is_at_work: AtomicBool,
+    is_running: AtomicBool,
 }
 
 /// Marks one part of the task, the connection or its calls, as ready to be polled.
@@ -71,7 +71,7 @@ impl Wake for WakeFlag {
 
     fn wake_by_ref(self: &Arc<Self>) {
         self.woken.store(true, Ordering::SeqCst);
-        if !self.task.is_at_work.load(Ordering::SeqCst) {
+        if !self.task.is_running.load(Ordering::SeqCst) {
             self.task.waker.wake();
         }
     }
@@ -80,47 +80,47 @@ impl Wake for WakeFlag {
 /// Serves a connection and its calls until it ends.
 pub(super) struct ConnectionTask<C> {
     connection: Pin<Box<C>>,
-    gathering: CoalescingIo<Connection>,
-    begun: Calls,
+    io: CoalescingIo<Connection>,
+    spawned: CallExecutor,
     calls: FuturesUnordered<Call>,
     task: Arc<Task>,
-    of_connection: Arc<WakeFlag>,
-    of_calls: Arc<WakeFlag>,
+    connection_flag: Arc<WakeFlag>,
+    calls_flag: Arc<WakeFlag>,
 }
 
 impl<C: Future> ConnectionTask<C> {
-    /// `connection` must write to `gathering` and spawn its calls on `begun`.
-    pub(super) fn new(connection: C, gathering: CoalescingIo<Connection>, begun: Calls) -> Self {
+    /// `connection` must write to `io` and spawn its calls on `spawned`.
+    pub(super) fn new(connection: C, io: CoalescingIo<Connection>, spawned: CallExecutor) -> Self {
         let task = Arc::new(Task::default());
-        let of_connection = WakeFlag::new(&task);
-        let of_calls = WakeFlag::new(&task);
+        let connection_flag = WakeFlag::new(&task);
+        let calls_flag = WakeFlag::new(&task);
         Self {
             connection: Box::pin(connection),
-            gathering,
-            begun,
+            io,
+            spawned,
             calls: FuturesUnordered::new(),
             task,
-            of_connection,
-            of_calls,
+            connection_flag,
+            calls_flag,
         }
     }
 
     /// Polls the parts that were woken. Returns `Ready` when the connection has ended.
-    fn round(&mut self) -> Poll<()> {
-        if self.of_calls.take_woken() {
-            let waker = Waker::from(self.of_calls.clone());
+    fn poll_round(&mut self) -> Poll<()> {
+        if self.calls_flag.take_woken() {
+            let waker = Waker::from(self.calls_flag.clone());
             while let Poll::Ready(Some(())) =
                 self.calls.poll_next_unpin(&mut Context::from_waker(&waker))
             {}
         }
-        if self.of_connection.take_woken() {
-            let waker = Waker::from(self.of_connection.clone());
+        if self.connection_flag.take_woken() {
+            let waker = Waker::from(self.connection_flag.clone());
             let context = &mut Context::from_waker(&waker);
             let ended = self.connection.as_mut().poll(context).is_ready();
-            let begun = std::mem::take(&mut *self.begun.0.lock());
-            if !begun.is_empty() {
-                self.calls.extend(begun);
-                self.of_calls.wake_by_ref();
+            let spawned = std::mem::take(&mut *self.spawned.0.lock());
+            if !spawned.is_empty() {
+                self.calls.extend(spawned);
+                self.calls_flag.wake_by_ref();
             }
             if ended {
                 return Poll::Ready(());
@@ -131,13 +131,13 @@ impl<C: Future> ConnectionTask<C> {
 
     /// Writes the coalesced data. An error means that the client has disconnected.
     fn send(&self) -> Result<(), IoError> {
-        let waker = Waker::from(self.of_connection.clone());
-        self.gathering.uncork(&mut Context::from_waker(&waker))
+        let waker = Waker::from(self.connection_flag.clone());
+        self.io.uncork(&mut Context::from_waker(&waker))
     }
 
-    fn has_something_to_do(&self) -> bool {
-        self.of_calls.woken.load(Ordering::SeqCst)
-            || self.of_connection.woken.load(Ordering::SeqCst)
+    fn is_woken(&self) -> bool {
+        self.calls_flag.woken.load(Ordering::SeqCst)
+            || self.connection_flag.woken.load(Ordering::SeqCst)
     }
 }
 
@@ -146,12 +146,12 @@ impl<C: Future> Future for ConnectionTask<C> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
         self.task.waker.register(context.waker());
-        self.task.is_at_work.store(true, Ordering::SeqCst);
-        self.gathering.cork();
+        self.task.is_running.store(true, Ordering::SeqCst);
+        self.io.cork();
         let mut rounds = 0;
-        while self.has_something_to_do() && rounds < ROUNDS_MAX && has_budget_remaining() {
+        while self.is_woken() && rounds < ROUNDS_MAX && has_budget_remaining() {
             rounds += 1;
-            if self.round().is_ready() {
+            if self.poll_round().is_ready() {
                 // Best-effort final write: the client may have disconnected.
                 drop(self.send());
                 return Poll::Ready(());
@@ -160,8 +160,8 @@ impl<C: Future> Future for ConnectionTask<C> {
         if self.send().is_err() {
             return Poll::Ready(());
         }
-        self.task.is_at_work.store(false, Ordering::SeqCst);
-        if self.has_something_to_do() {
+        self.task.is_running.store(false, Ordering::SeqCst);
+        if self.is_woken() {
             context.waker().wake_by_ref();
         }
         Poll::Pending

@@ -100,35 +100,35 @@ impl Gateway {
         let mut methods = BTreeMap::new();
         for (path, service, method) in PATHS {
             let service = pool.get_service_by_name(service)?;
-            methods.insert(*path, service.methods().find(|known| known.name() == *method)?);
+            methods.insert(*path, service.methods().find(|candidate| candidate.name() == *method)?);
         }
         Some(Self { routes, methods })
     }
 
     /// Handles one request.
-    pub(super) async fn answer(
+    pub(super) async fn serve(
         &self,
         handle: &Handle,
         request: Request<Incoming>,
     ) -> Response<Body> {
         // The gateway does not authenticate by client certificate, so reject clients whose
         // certificate has a common name while auth is enabled.
-        let is_named =
+        let has_common_name =
             request.extensions().get::<CommonName>().is_some_and(|name| !name.0.is_empty());
-        if is_named && handle.core.state.auth().enabled {
+        if has_common_name && handle.core.state.auth().enabled {
             return text_response(StatusCode::BAD_REQUEST, TEXT, NAME_IS_IGNORED.to_owned());
         }
         let path = request.uri().path();
         let rest = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
         let Some(method) = rest.and_then(|rest| self.methods.get(rest)) else {
-            return refused(&Status::new(Code::NotFound, "Not Found"));
+            return error_response(&Status::new(Code::NotFound, "Not Found"));
         };
         if request.method() != Method::POST {
-            return refused(&Status::new(Code::Unimplemented, "Method Not Allowed"));
+            return error_response(&Status::new(Code::Unimplemented, "Method Not Allowed"));
         }
         match self.call(handle, method, request).await {
             Ok(response) => response,
-            Err(status) => refused(&status),
+            Err(status) => error_response(&status),
         }
     }
 
@@ -138,21 +138,21 @@ impl Gateway {
         method: &MethodDescriptor,
         request: Request<Incoming>,
     ) -> Result<Response<Body>, Status> {
-        let (head, body) = request.into_parts();
+        let (parts, body) = request.into_parts();
         let body = http_body_util::Limited::new(body, BODY_BYTES_MAX).collect().await;
         let body = body.map_err(|error| Status::invalid_argument(error.to_string()))?.to_bytes();
-        let messages = messages(&method.input(), &body)?;
+        let messages = parse_messages(&method.input(), &body)?;
         let service = method.parent_service().full_name().to_owned();
         // A watch stream stays open after the last request message; a keep-alive stream is closed.
-        let open = method.name() == "Watch";
-        let mut call = Request::new(request_body(&messages, open));
+        let keep_open = method.name() == "Watch";
+        let mut call = Request::new(request_body(&messages, keep_open));
         *call.method_mut() = Method::POST;
         let uri = format!("/{service}/{}", method.name()).parse();
         *call.uri_mut() = uri.map_err(|_| Status::internal("invalid method name"))?;
         *call.version_mut() = http::Version::HTTP_2;
         call.headers_mut()
             .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        call.headers_mut().extend(metadata(&head.headers));
+        call.headers_mut().extend(metadata(&parts.headers));
         admit(handle, &call)?;
         let Ok(response) = self.routes.clone().call(call).await;
         if let Some(status) =
@@ -160,33 +160,36 @@ impl Gateway {
         {
             return Err(status);
         }
-        let frames = frames(response.into_body(), method.output());
+        let frames = decode_frames(response.into_body(), method.output());
         if method.is_server_streaming() {
             return Ok(stream(frames));
         }
         let mut frames = std::pin::pin!(frames);
-        let mut answer = None;
+        let mut message = None;
         while let Some(frame) = frames.next().await {
-            answer = Some(frame?);
+            message = Some(frame?);
         }
-        let answer = answer.ok_or_else(|| Status::internal("no response"))?;
-        Ok(text_response(StatusCode::OK, JSON, json(&answer)?))
+        let message = message.ok_or_else(|| Status::internal("no response"))?;
+        Ok(text_response(StatusCode::OK, JSON, json(&message)?))
     }
 }
 
 /// Converts HTTP headers to gRPC metadata: the supported `Grpc-Metadata-*` headers and
 /// `Authorization`.
 fn metadata(headers: &HeaderMap) -> HeaderMap {
-    let passed = ["authorization", "token", "hasleader"].into_iter().filter_map(|name| {
+    let forwarded = ["authorization", "token", "hasleader"].into_iter().filter_map(|name| {
         let bare = headers.get(name).filter(|_| name == "authorization");
         let value = headers.get(format!("grpc-metadata-{name}")).or(bare)?;
         Some((HeaderName::from_static(name), value.clone()))
     });
-    passed.collect()
+    forwarded.collect()
 }
 
-/// Parses each JSON value in the body as a protobuf message of type `kind`.
-fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>, Status> {
+/// Parses each JSON value in the body as a protobuf message of type `descriptor`.
+fn parse_messages(
+    descriptor: &MessageDescriptor,
+    body: &[u8],
+) -> Result<Vec<DynamicMessage>, Status> {
     let body = if body.iter().all(u8::is_ascii_whitespace) { b"{}" } else { body };
     let values = serde_json::Deserializer::from_slice(body).into_iter::<serde_json::Value>();
     let message = |value: Result<serde_json::Value, serde_json::Error>| {
@@ -194,15 +197,15 @@ fn messages(kind: &MessageDescriptor, body: &[u8]) -> Result<Vec<DynamicMessage>
         let value = value.map_err(|error| invalid(&error))?;
         // etcd's gateway ignores unknown fields.
         let options = DeserializeOptions::new().deny_unknown_fields(false);
-        DynamicMessage::deserialize_with_options(kind.clone(), value, &options)
+        DynamicMessage::deserialize_with_options(descriptor.clone(), value, &options)
             .map_err(|error| invalid(&error))
     };
     values.map(message).collect()
 }
 
-/// Frames messages as a gRPC request body. If `open` is set, the stream stays open after the last
-/// message.
-fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
+/// Frames messages as a gRPC request body. If `keep_open` is set, the stream stays open after the
+/// last message.
+fn request_body(messages: &[DynamicMessage], keep_open: bool) -> Body {
     use prost::Message;
     let mut framed = BytesMut::new();
     for message in messages {
@@ -212,16 +215,16 @@ fn request_body(messages: &[DynamicMessage], open: bool) -> Body {
         framed.put_slice(&bytes);
     }
     let first = futures::stream::iter([Ok::<_, Status>(Frame::data(framed.freeze()))]);
-    if open {
+    if keep_open {
         return Body::new(http_body_util::StreamBody::new(first.chain(futures::stream::pending())));
     }
     Body::new(http_body_util::StreamBody::new(first))
 }
 
 /// Decodes the messages of a gRPC response. An error ends the stream.
-fn frames(
+fn decode_frames(
     mut body: Body,
-    kind: MessageDescriptor,
+    descriptor: MessageDescriptor,
 ) -> impl futures::Stream<Item = Result<DynamicMessage, Status>> + Send {
     async_stream(move |sender| async move {
         let mut buffer = BytesMut::new();
@@ -236,7 +239,7 @@ fn frames(
                 Ok(frame) => match frame.into_data() {
                     Ok(data) => {
                         buffer.extend_from_slice(&data);
-                        send_whole(&mut buffer, &kind, &sender).await
+                        send_complete_messages(&mut buffer, &descriptor, &sender).await
                     }
                     Err(frame) => match frame.trailers_ref().and_then(Status::from_header_map) {
                         Some(status) if status.code() != Code::Ok => {
@@ -257,14 +260,18 @@ fn frames(
 type Frames = tokio::sync::mpsc::Sender<Result<DynamicMessage, Status>>;
 
 /// Sends the complete messages in `buffer`. Returns `false` if the receiver was dropped.
-async fn send_whole(buffer: &mut BytesMut, kind: &MessageDescriptor, sender: &Frames) -> bool {
+async fn send_complete_messages(
+    buffer: &mut BytesMut,
+    descriptor: &MessageDescriptor,
+    sender: &Frames,
+) -> bool {
     while let Some(length) = buffer.get(1..5).and_then(|length| length.first_chunk::<4>()) {
         let length = usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX);
         if buffer.len() < length.saturating_add(5) {
             break;
         }
         let message: Bytes = buffer.split_to(5 + length).freeze().slice(5..);
-        let message = DynamicMessage::decode(kind.clone(), message)
+        let message = DynamicMessage::decode(descriptor.clone(), message)
             .map_err(|error| Status::internal(error.to_string()));
         if sender.send(message).await.is_err() {
             return false;
@@ -305,7 +312,7 @@ fn stream(
     let line = |frame: Result<DynamicMessage, Status>| {
         let text = match frame.and_then(|message| json(&message)) {
             Ok(text) => format!("{{\"result\":{text}}}\n"),
-            Err(status) => format!("{}\n", serde_json::json!({ "error": error(&status) })),
+            Err(status) => format!("{}\n", serde_json::json!({ "error": error_body(&status) })),
         };
         Ok::<_, Status>(Frame::data(Bytes::from(text)))
     };
@@ -314,7 +321,7 @@ fn stream(
     response
 }
 
-fn error(status: &Status) -> serde_json::Value {
+fn error_body(status: &Status) -> serde_json::Value {
     serde_json::json!({
         "error": status.message(),
         "code": i32::from(status.code()),
@@ -322,7 +329,7 @@ fn error(status: &Status) -> serde_json::Value {
     })
 }
 
-fn refused(status: &Status) -> Response<Body> {
+fn error_response(status: &Status) -> Response<Body> {
     let code = match status.code() {
         Code::Ok => StatusCode::OK,
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
@@ -338,7 +345,7 @@ fn refused(status: &Status) -> Response<Body> {
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    text_response(code, JSON, error(status).to_string())
+    text_response(code, JSON, error_body(status).to_string())
 }
 
 #[cfg(test)]
@@ -349,15 +356,22 @@ mod tests {
     #[test]
     fn json_round_trips_through_protobuf_messages() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
-        let kind = pool.get_message_by_name("etcdserverpb.PutRequest").unwrap();
-        let put = messages(&kind, br#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#)
-            .unwrap();
+        let descriptor = pool.get_message_by_name("etcdserverpb.PutRequest").unwrap();
+        let put = parse_messages(
+            &descriptor,
+            br#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#,
+        )
+        .unwrap();
         assert_eq!(
             json(&put[0]).unwrap(),
             r#"{"key":"Zm9v","value":"YmFy","lease":"7","prev_kv":true}"#
         );
-        assert_eq!(messages(&kind, b" ").unwrap().len(), 1, "an empty body is an empty message");
-        assert!(messages(&kind, br#"{"key":"not base64!"}"#).is_err());
+        assert_eq!(
+            parse_messages(&descriptor, b" ").unwrap().len(),
+            1,
+            "an empty body is an empty message"
+        );
+        assert!(parse_messages(&descriptor, br#"{"key":"not base64!"}"#).is_err());
         assert!(
             Gateway::new(Routes::default()).is_some(),
             "every gateway path maps to a gRPC method"
@@ -385,12 +399,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_stream_ends_when_client_disconnects() {
         let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
-        let kind = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
+        let descriptor = pool.get_message_by_name("etcdserverpb.WatchResponse").unwrap();
         let (call, receiver) = tokio::sync::mpsc::channel::<Result<Frame<Bytes>, Status>>(1);
         let body = Body::new(http_body_util::StreamBody::new(
             tokio_stream::wrappers::ReceiverStream::new(receiver),
         ));
-        drop(stream(frames(body, kind)));
+        drop(stream(decode_frames(body, descriptor)));
         tokio::time::timeout(std::time::Duration::from_secs(60), call.closed()).await.unwrap();
     }
 }

@@ -23,20 +23,20 @@ use prost_reflect::DescriptorPool;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use super::clients::Clients;
-use crate::metrics::body::Counted;
+use super::clients::ClientVersions;
+use crate::metrics::body::CountingBody;
 
 type Labels = Vec<(&'static str, String)>;
 
 /// Methods outside this crate's services that also get their own labels.
-const BESIDE: [(&str, &str); 3] = [
+const EXTERNAL_METHODS: [(&str, &str); 3] = [
     ("/grpc.health.v1.Health/Check", "unary"),
     ("/grpc.health.v1.Health/Watch", "server_stream"),
     ("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", "bidi_stream"),
 ];
 
 /// The gRPC metrics of a member.
-pub(super) struct Meter {
+pub(super) struct GrpcMetrics {
     /// Known methods by path. The set is fixed, so that arbitrary client-supplied paths cannot
     /// exhaust memory.
     methods: HashMap<String, Arc<Method>>,
@@ -46,12 +46,12 @@ pub(super) struct Meter {
     /// RPC latency. Optional, because it adds a series per bucket and method.
     durations: Option<Family<Labels, Histogram>>,
     /// Latency above which a unary call is logged as slow; zero disables the logging.
-    slow: Duration,
+    slow_threshold: Duration,
     received: Counter,
     sent: Counter,
-    reads: Reads,
+    range_latency: RangeLatency,
     /// Request counts by client API version.
-    pub(super) clients: Clients,
+    pub(super) clients: ClientVersions,
 }
 
 /// The counters of one method, cached to avoid a lookup per call.
@@ -62,7 +62,7 @@ struct Method {
     started: Counter,
     /// Calls completed with `OK`, the common case.
     succeeded: Counter,
-    /// Messages received and sent. For unary methods, these alias `started` and `well`.
+    /// Messages received and sent. For unary methods, these alias `started` and `succeeded`.
     received: Counter,
     sent: Counter,
     duration: OnceLock<Histogram>,
@@ -71,29 +71,30 @@ struct Method {
 }
 
 /// Latency of range requests, excluding the wait for the read index.
-struct Reads {
+struct RangeLatency {
     seconds: Family<[(&'static str, &'static str); 1], Durations>,
-    well: Durations,
+    succeeded: Durations,
     failed: Durations,
 }
 
-impl Reads {
+impl RangeLatency {
     fn new() -> Self {
         let seconds = Family::new_with_constructor(
             (|| Durations::doubling(Duration::from_micros(100), 20)) as fn() -> _,
         );
-        let of = |success| Durations::clone(&seconds.get_or_create(&[("success", success)]));
-        let well = of("true");
-        let failed = of("false");
-        Self { seconds, well, failed }
+        let histogram_for =
+            |success| Durations::clone(&seconds.get_or_create(&[("success", success)]));
+        let succeeded = histogram_for("true");
+        let failed = histogram_for("false");
+        Self { seconds, succeeded, failed }
     }
 }
 
 /// Exports the message counters of all methods.
 #[derive(Debug)]
-struct Messages(Vec<Arc<Method>>);
+struct MessageCollector(Vec<Arc<Method>>);
 
-impl Collector for Messages {
+impl Collector for MessageCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let received: fn(&Method) -> &Counter = |method| &method.received;
         for (name, help, counter) in [
@@ -112,16 +113,17 @@ impl Collector for Messages {
 }
 
 impl Method {
-    /// Whether a call exceeded `bound`. Streams are exempt, because they last as long as the client
-    /// keeps them open.
-    fn is_slow(&self, taken: Duration, bound: Duration) -> bool {
-        !bound.is_zero() && taken > bound && self.is_unary
+    /// Whether a call exceeded `threshold`. Streams are exempt, because they last as long as the
+    /// client keeps them open.
+    fn is_slow(&self, elapsed: Duration, threshold: Duration) -> bool {
+        !threshold.is_zero() && elapsed > threshold && self.is_unary
     }
 }
 
-impl Meter {
-    /// `timed` enables the latency histograms. Unary calls that take longer than `slow` are logged.
-    pub(super) fn new(timed: bool, slow: Duration) -> Self {
+impl GrpcMetrics {
+    /// `timed` enables the latency histograms. Unary calls that take longer than `slow_threshold`
+    /// are logged.
+    pub(super) fn new(timed: bool, slow_threshold: Duration) -> Self {
         let started = Family::<Labels, Counter>::default();
         let handled = Family::<Labels, Counter>::default();
         let method = |kind: &str, service: &str, method: &str| {
@@ -131,36 +133,48 @@ impl Meter {
                 ("grpc_service", service.into()),
                 ("grpc_type", kind.into()),
             ];
-            let well = handled_labels(&labels, Code::Ok);
+            let ok_labels = handled_labels(&labels, Code::Ok);
             let started = started.get_or_create(&labels).clone();
-            let well = handled.get_or_create(&well).clone();
+            let succeeded = handled.get_or_create(&ok_labels).clone();
             let is_unary = kind == "unary";
             let (received, sent) =
-                if is_unary { (started.clone(), well.clone()) } else { Default::default() };
+                if is_unary { (started.clone(), succeeded.clone()) } else { Default::default() };
             let is_read = (service, method) == ("etcdserverpb.KV", "Range");
             Arc::new(Method {
                 labels,
                 is_unary,
                 started,
-                succeeded: well,
+                succeeded,
                 received,
                 sent,
                 duration: OnceLock::new(),
                 is_read,
             })
         };
-        let known = kinds().into_iter().filter_map(|(path, kind)| {
+        let known_methods = method_types().into_iter().filter_map(|(path, kind)| {
             let (service, name) = path.strip_prefix('/')?.split_once('/')?;
             let method = method(kind, service, name);
             Some((path, method))
         });
-        let methods = known.collect();
+        let methods = known_methods.collect();
         let unknown = method("unary", "unknown", "unknown");
-        let (received, sent) = Default::default();
+        let received = Counter::default();
+        let sent = Counter::default();
         let durations = timed.then(|| histograms(usual));
-        let reads = Reads::new();
-        let clients = Clients::default();
-        Self { methods, unknown, started, handled, durations, slow, received, sent, reads, clients }
+        let range_latency = RangeLatency::new();
+        let clients = ClientVersions::default();
+        Self {
+            methods,
+            unknown,
+            started,
+            handled,
+            durations,
+            slow_threshold,
+            received,
+            sent,
+            range_latency,
+            clients,
+        }
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
@@ -170,13 +184,13 @@ impl Meter {
             "Number of RPCs completed, by status code",
             self.handled.clone(),
         );
-        registry.register_collector(Box::new(Messages(
+        registry.register_collector(Box::new(MessageCollector(
             self.methods.values().chain([&self.unknown]).cloned().collect(),
         )));
         registry.register(
             "etcd_server_range_duration_seconds",
             "Latency of range requests",
-            self.reads.seconds.clone(),
+            self.range_latency.seconds.clone(),
         );
         self.clients.register(registry);
         if let Some(durations) = &self.durations {
@@ -196,10 +210,10 @@ impl Meter {
     }
 
     /// Records the start of a call.
-    pub(super) fn begin(self: &Arc<Self>, path: &str) -> Call {
+    pub(super) fn start(self: &Arc<Self>, path: &str) -> Call {
         let method = self.method(path).clone();
         method.started.inc();
-        Call { meter: self.clone(), method, begin: Instant::now() }
+        Call { grpc_metrics: self.clone(), method, started_at: Instant::now() }
     }
 
     fn method(&self, path: &str) -> &Arc<Method> {
@@ -217,10 +231,10 @@ fn handled_labels(method: &Labels, code: Code) -> Labels {
 }
 
 /// Maps the path of each gRPC method to its `grpc_type` label.
-fn kinds() -> BTreeMap<String, &'static str> {
-    let mut kinds: BTreeMap<String, &'static str> =
-        BESIDE.iter().map(|(path, kind)| ((*path).to_owned(), *kind)).collect();
-    let Ok(pool) = DescriptorPool::decode(FILE_DESCRIPTOR_SET) else { return kinds };
+fn method_types() -> BTreeMap<String, &'static str> {
+    let mut method_types: BTreeMap<String, &'static str> =
+        EXTERNAL_METHODS.iter().map(|(path, kind)| ((*path).to_owned(), *kind)).collect();
+    let Ok(pool) = DescriptorPool::decode(FILE_DESCRIPTOR_SET) else { return method_types };
     for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
         let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
             (true, true) => "bidi_stream",
@@ -228,16 +242,17 @@ fn kinds() -> BTreeMap<String, &'static str> {
             (false, true) => "server_stream",
             (false, false) => "unary",
         };
-        kinds.insert(format!("/{}/{}", method.parent_service().full_name(), method.name()), kind);
+        method_types
+            .insert(format!("/{}/{}", method.parent_service().full_name(), method.name()), kind);
     }
-    kinds
+    method_types
 }
 
 /// A call that is counted when it ends.
 pub(super) struct Call {
-    meter: Arc<Meter>,
+    grpc_metrics: Arc<GrpcMetrics>,
     method: Arc<Method>,
-    begin: Instant,
+    started_at: Instant,
 }
 
 impl Call {
@@ -246,93 +261,101 @@ impl Call {
     }
 
     /// Wraps a request body to count its bytes and messages.
-    pub(super) fn request<B: HttpBody<Data = Bytes>>(&self, body: B) -> Counted<B> {
+    pub(super) fn request<B: HttpBody<Data = Bytes>>(&self, body: B) -> CountingBody<B> {
         let messages = (!self.method.is_unary).then(|| self.method.received.clone());
-        Counted::new(body, self.meter.received.clone()).with_messages(messages)
+        CountingBody::new(body, self.grpc_metrics.received.clone()).with_messages(messages)
     }
 
     /// Wraps a response to count its bytes and messages and record its status.
     pub(super) fn response(self, response: Response<Body>) -> Response<Body> {
-        let bytes = self.meter.sent.clone();
+        let bytes = self.grpc_metrics.sent.clone();
         let messages = (!self.method.is_unary).then(|| self.method.sent.clone());
-        let mut ending = self.ending();
-        ending.note(response.headers());
+        let mut completion = self.into_completion();
+        completion.record_status(response.headers());
         response.map(|body| {
-            Body::new(Answer { body: Counted::new(body, bytes).with_messages(messages), ending })
+            Body::new(StatusBody {
+                body: CountingBody::new(body, bytes).with_messages(messages),
+                completion,
+            })
         })
     }
 
     /// Returns the completion guard, for callers that report sizes and status themselves.
-    pub(super) fn ending(self) -> Ending {
-        Ending { call: self, code: None, confirmed: None }
+    pub(super) fn into_completion(self) -> CompletionGuard {
+        CompletionGuard { call: self, code: None, confirmed_at: None }
     }
 }
 
 /// Records a call's completion on drop. A call without a status counts as cancelled by the client.
-pub(super) struct Ending {
+pub(super) struct CompletionGuard {
     call: Call,
     code: Option<Code>,
     /// When a quorum confirmed the read index, for a linearizable read.
-    confirmed: Option<Instant>,
+    confirmed_at: Option<Instant>,
 }
 
-impl Ending {
+impl CompletionGuard {
     /// Completes the call with the request size and either the response size or the error code.
-    pub(super) fn end(mut self, received: usize, answered: Result<usize, Code>) {
-        self.call.meter.received.inc_by(received as u64);
-        self.call.meter.sent.inc_by(answered.unwrap_or(0) as u64);
-        self.code = Some(answered.err().unwrap_or(Code::Ok));
+    pub(super) fn complete(mut self, received: usize, outcome: Result<usize, Code>) {
+        self.call.grpc_metrics.received.inc_by(received as u64);
+        self.call.grpc_metrics.sent.inc_by(outcome.unwrap_or(0) as u64);
+        self.code = Some(outcome.err().unwrap_or(Code::Ok));
     }
 
     /// Records when a quorum confirmed the read index.
-    pub(super) fn confirmed(&mut self, when: Option<Instant>) {
-        self.confirmed = when;
+    pub(super) fn set_confirmed_at(&mut self, when: Option<Instant>) {
+        self.confirmed_at = when;
     }
 
-    fn note(&mut self, headers: &HeaderMap) {
+    fn record_status(&mut self, headers: &HeaderMap) {
         if let Some(status) = headers.get("grpc-status") {
             self.code = Some(Code::from_bytes(status.as_bytes()));
         }
     }
 }
 
-impl Drop for Ending {
+impl Drop for CompletionGuard {
     fn drop(&mut self) {
-        let Call { meter, method, begin } = &self.call;
+        let Call { grpc_metrics, method, started_at } = &self.call;
         let now = Instant::now();
-        let taken = now - *begin;
+        let elapsed = now - *started_at;
         if method.is_read {
-            let reads =
-                if self.code == Some(Code::Ok) { &meter.reads.well } else { &meter.reads.failed };
-            reads.observe(now - self.confirmed.unwrap_or(*begin));
+            let range_latency = if self.code == Some(Code::Ok) {
+                &grpc_metrics.range_latency.succeeded
+            } else {
+                &grpc_metrics.range_latency.failed
+            };
+            range_latency.observe(now - self.confirmed_at.unwrap_or(*started_at));
         }
-        if let Some(durations) = &meter.durations {
+        if let Some(durations) = &grpc_metrics.durations {
             let duration =
                 method.duration.get_or_init(|| durations.get_or_create(&method.labels).clone());
-            duration.observe(taken.as_secs_f64());
+            duration.observe(elapsed.as_secs_f64());
         }
-        if method.is_slow(taken, meter.slow) {
+        if method.is_slow(elapsed, grpc_metrics.slow_threshold) {
             let code = self
                 .code
                 .map_or("none: the client disconnected".to_owned(), |code| format!("{code:?}"));
             let method =
                 method.labels.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ");
-            tracing::warn!("time spent" = ?taken, method, code, "request stats");
+            tracing::warn!("time spent" = ?elapsed, method, code, "request stats");
         }
         match self.code.unwrap_or(Code::Cancelled) {
             Code::Ok => method.succeeded.inc(),
-            other => meter.handled.get_or_create(&handled_labels(&method.labels, other)).inc(),
+            other => {
+                grpc_metrics.handled.get_or_create(&handled_labels(&method.labels, other)).inc()
+            }
         };
     }
 }
 
 /// A response body that records the call's status from its trailers.
-struct Answer {
-    body: Counted<Body>,
-    ending: Ending,
+struct StatusBody {
+    body: CountingBody<Body>,
+    completion: CompletionGuard,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for StatusBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -344,7 +367,7 @@ impl HttpBody for Answer {
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(trailers) = frame.trailers_ref()
         {
-            self.ending.note(trailers);
+            self.completion.record_status(trailers);
         }
         polled
     }
@@ -364,9 +387,9 @@ mod tests {
 
     #[test]
     fn method_labels_follow_grpc_conventions() {
-        let meter = Meter::new(false, Duration::ZERO);
+        let grpc_metrics = GrpcMetrics::new(false, Duration::ZERO);
         let text = |path: &str| {
-            meter
+            grpc_metrics
                 .method(path)
                 .labels
                 .iter()
@@ -385,15 +408,15 @@ mod tests {
     }
     #[test]
     fn only_unary_calls_are_reported_as_slow() {
-        let meter = Meter::new(false, Duration::ZERO);
+        let grpc_metrics = GrpcMetrics::new(false, Duration::ZERO);
         let long = Duration::from_secs(1);
-        let bound = Duration::from_millis(300);
-        assert!(meter.method("/etcdserverpb.KV/Put").is_slow(long, bound));
-        assert!(!meter.method("/etcdserverpb.KV/Put").is_slow(bound, bound));
+        let threshold = Duration::from_millis(300);
+        assert!(grpc_metrics.method("/etcdserverpb.KV/Put").is_slow(long, threshold));
+        assert!(!grpc_metrics.method("/etcdserverpb.KV/Put").is_slow(threshold, threshold));
         assert!(
-            !meter.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO),
+            !grpc_metrics.method("/etcdserverpb.KV/Put").is_slow(long, Duration::ZERO),
             "a threshold of zero disables the check"
         );
-        assert!(!meter.method("/etcdserverpb.Watch/Watch").is_slow(long, bound));
+        assert!(!grpc_metrics.method("/etcdserverpb.Watch/Watch").is_slow(long, threshold));
     }
 }

@@ -24,16 +24,18 @@ impl Check {
 
     /// The checks that a path selects: the full set for `/livez` or `/readyz`, or a single check
     /// for a path such as `/readyz/NAME`.
-    pub(super) fn of(path: &str) -> Option<Vec<Self>> {
+    pub(super) fn for_path(path: &str) -> Option<Vec<Self>> {
         let mut parts = path.trim_start_matches('/').splitn(2, '/');
-        let all: &[Self] = match parts.next()? {
+        let checks: &[Self] = match parts.next()? {
             "livez" => &Self::LIVE,
             "readyz" => &Self::READY,
             _ => return None,
         };
         match parts.next() {
-            None | Some("") => Some(all.to_vec()),
-            Some(name) => all.iter().find(|check| check.name() == name).map(|check| vec![*check]),
+            None | Some("") => Some(checks.to_vec()),
+            Some(name) => {
+                checks.iter().find(|check| check.name() == name).map(|check| vec![*check])
+            }
         }
     }
 
@@ -46,14 +48,16 @@ impl Check {
         }
     }
 
-    pub(super) async fn run(self, handle: &Handle) -> Result<(), String> {
+    pub(super) async fn run(self, handle: &Handle) -> anyhow::Result<()> {
         match self {
             Self::DataCorruption if handle.core.state.has_alarm(pb::AlarmType::Corrupt) => {
-                Err("alarm activated: CORRUPT".to_owned())
+                Err(anyhow::anyhow!("alarm activated: CORRUPT"))
             }
-            Self::SerializableRead => read(handle, true).await.map_err(|error| error.to_string()),
-            Self::LinearizableRead => read(handle, false).await.map_err(|error| error.to_string()),
-            Self::NonLearner if handle.is_learner() => Err("not supported for learner".to_owned()),
+            Self::SerializableRead => Ok(read(handle, true).await?),
+            Self::LinearizableRead => Ok(read(handle, false).await?),
+            Self::NonLearner if handle.is_learner() => {
+                Err(anyhow::anyhow!("not supported for learner"))
+            }
             Self::DataCorruption | Self::NonLearner => Ok(()),
         }
     }
@@ -80,8 +84,8 @@ async fn read(handle: &Handle, serializable: bool) -> Result<(), Error> {
 }
 
 /// Returns whether all checks passed, and a report in etcd's format.
-pub(super) fn report(results: &[(Check, Result<(), String>)]) -> (bool, String) {
-    let line = |(check, result): &(Check, Result<(), String>)| match result {
+pub(super) fn report(results: &[(Check, anyhow::Result<()>)]) -> (bool, String) {
+    let line = |(check, result): &(Check, anyhow::Result<()>)| match result {
         Ok(()) => format!("[+]{} ok\n", check.name()),
         Err(reason) => format!("[-]{} failed: {reason}\n", check.name()),
     };
@@ -89,7 +93,7 @@ pub(super) fn report(results: &[(Check, Result<(), String>)]) -> (bool, String) 
 }
 
 /// The reason why `/health` fails, if any.
-pub(super) async fn unhealthy(
+pub(super) async fn failure_reason(
     handle: &Handle,
     excluded: &BTreeSet<String>,
     serializable: bool,
@@ -114,18 +118,18 @@ mod tests {
 
     #[test]
     fn paths_select_their_checks() {
-        assert_eq!(Check::of("/livez"), Some(vec![Check::SerializableRead]));
-        assert_eq!(Check::of("/readyz").map(|checks| checks.len()), Some(4));
-        assert_eq!(Check::of("/readyz/non_learner"), Some(vec![Check::NonLearner]));
-        assert_eq!(Check::of("/livez/non_learner"), None);
-        assert_eq!(Check::of("/other"), None);
+        assert_eq!(Check::for_path("/livez"), Some(vec![Check::SerializableRead]));
+        assert_eq!(Check::for_path("/readyz").map(|checks| checks.len()), Some(4));
+        assert_eq!(Check::for_path("/readyz/non_learner"), Some(vec![Check::NonLearner]));
+        assert_eq!(Check::for_path("/livez/non_learner"), None);
+        assert_eq!(Check::for_path("/other"), None);
     }
 
     #[test]
     fn report_uses_etcd_format() {
         let (healthy, text) = report(&[
             (Check::SerializableRead, Ok(())),
-            (Check::DataCorruption, Err("x".to_owned())),
+            (Check::DataCorruption, Err(anyhow::anyhow!("x"))),
         ]);
         assert!(!healthy);
         assert_eq!(text, "[+]serializable_read ok\n[-]data_corruption failed: x\n");

@@ -14,17 +14,17 @@ use tonic::service::Routes;
 use super::Services;
 use super::cors;
 use super::gateway::Gateway;
-use super::grpc_metrics::Meter;
+use super::grpc_metrics::GrpcMetrics;
 use super::health::{self, Check};
-use super::serve::Serves;
+use super::serve::Protocols;
 use super::status_metrics::StatusMetrics;
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 use crate::metrics::{always_zero, endpoints};
 
 pub(super) struct HttpEndpoints {
     services: Services,
     registry: Mutex<Registry>,
-    asked: endpoints::Pages,
+    endpoint_metrics: endpoints::EndpointMetrics,
     gateway: Option<Gateway>,
 }
 
@@ -32,17 +32,17 @@ const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain; charset=utf-8";
 
 impl HttpEndpoints {
-    pub(super) fn new(services: Services, routes: Routes, meter: &Arc<Meter>) -> Self {
+    pub(super) fn new(services: Services, routes: Routes, grpc_metrics: &Arc<GrpcMetrics>) -> Self {
         let mut registry = Registry::default();
         services.handle.register_metrics(&mut registry);
-        meter.register(&mut registry);
+        grpc_metrics.register(&mut registry);
         registry.register_collector(Box::new(StatusMetrics(services.handle.clone())));
         process::register(&mut registry);
         always_zero::register(&mut registry);
-        let pages = endpoints::Pages::default();
-        pages.register(&mut registry);
+        let endpoint_metrics = endpoints::EndpointMetrics::default();
+        endpoint_metrics.register(&mut registry);
         let gateway = services.handle.core.options.gateway.then(|| Gateway::new(routes)).flatten();
-        Self { services, registry: Mutex::new(registry), asked: pages, gateway }
+        Self { services, registry: Mutex::new(registry), endpoint_metrics, gateway }
     }
 
     pub(super) fn services(&self) -> &Services {
@@ -50,50 +50,52 @@ impl HttpEndpoints {
     }
 
     /// Handles one request and adds CORS headers if they are enabled.
-    pub(super) async fn answer(
+    pub(super) async fn serve(
         &self,
         request: Request<Incoming>,
-        serves: Serves,
+        protocols: Protocols,
     ) -> Response<Body> {
         let origins = self.services.handle.core.options.origins.as_deref();
-        let Some(origins) = origins.filter(|_| matches!(serves, Serves::Everything | Serves::Http))
+        let Some(origins) =
+            origins.filter(|_| matches!(protocols, Protocols::GrpcAndHttp | Protocols::Http))
         else {
-            return self.respond(request, serves).await;
+            return self.respond(request, protocols).await;
         };
-        let origin = cors::allowed(origins, request.headers());
-        let mut answer = if request.method() == Method::OPTIONS {
+        let origin = cors::allowed_origin(origins, request.headers());
+        let mut response = if request.method() == Method::OPTIONS {
             // CORS preflight request.
             Response::new(Body::empty())
         } else {
-            self.respond(request, serves).await
+            self.respond(request, protocols).await
         };
         if let Some(origin) = origin {
-            cors::allow(answer.headers_mut(), origin);
+            cors::add_headers(response.headers_mut(), origin);
         }
-        answer
+        response
     }
 
-    async fn respond(&self, request: Request<Incoming>, serves: Serves) -> Response<Body> {
+    async fn respond(&self, request: Request<Incoming>, protocols: Protocols) -> Response<Body> {
         let path = request.uri().path().to_owned();
         if let Some(gateway) = &self.gateway
-            && matches!(serves, Serves::Everything | Serves::Http)
+            && matches!(protocols, Protocols::GrpcAndHttp | Protocols::Http)
             && path.starts_with("/v3")
         {
-            return gateway.answer(&self.services.handle, request).await;
+            return gateway.serve(&self.services.handle, request).await;
         }
-        let known = matches!(path.as_str(), "/health" | "/version" | "/metrics" | "/debug/vars")
-            || Check::of(&path).is_some();
-        if !known || serves == Serves::Grpc {
+        let is_known_path =
+            matches!(path.as_str(), "/health" | "/version" | "/metrics" | "/debug/vars")
+                || Check::for_path(&path).is_some();
+        if !is_known_path || protocols == Protocols::Grpc {
             return text_response(StatusCode::NOT_FOUND, TEXT, "404 page not found\n".to_owned());
         }
         if request.method() != Method::GET {
-            let mut refused = text_response(
+            let mut response = text_response(
                 StatusCode::METHOD_NOT_ALLOWED,
                 TEXT,
                 "Method Not Allowed\n".to_owned(),
             );
-            refused.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
-            return refused;
+            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET"));
+            return response;
         }
         let query = Query::parse(request.uri().query().unwrap_or_default());
         match path.as_str() {
@@ -101,12 +103,13 @@ impl HttpEndpoints {
             "/metrics" => self.metrics().await,
             // The part of Go's `expvar` output that is not specific to the Go runtime.
             "/debug/vars" => {
-                let words: Vec<String> =
-                    std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+                let arguments: Vec<String> = std::env::args_os()
+                    .map(|argument| argument.to_string_lossy().into_owned())
+                    .collect();
                 text_response(
                     StatusCode::OK,
                     JSON,
-                    serde_json::json!({ "cmdline": words }).to_string(),
+                    serde_json::json!({ "cmdline": arguments }).to_string(),
                 )
             }
             "/health" => self.health(&query).await,
@@ -126,10 +129,10 @@ impl HttpEndpoints {
     }
 
     async fn metrics(&self) -> Response<Body> {
-        let _under_way = Counted::new(&self.asked.under_way);
+        let _in_flight = GaugeGuard::new(&self.endpoint_metrics.under_way);
         self.services.handle.refresh_metrics().await;
         let text = kontiki_metrics::text(&self.registry.lock());
-        self.asked.written(text.is_ok());
+        self.endpoint_metrics.record_scrape(text.is_ok());
         match text {
             Ok(text) => text_response(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),
             Err(_) => text_response(
@@ -143,13 +146,13 @@ impl HttpEndpoints {
     async fn health(&self, query: &Query) -> Response<Body> {
         let serializable = query.values("serializable").any(|value| value == "true");
         let excluded: BTreeSet<String> = query.values("exclude").map(str::to_owned).collect();
-        match health::unhealthy(&self.services.handle, &excluded, serializable).await {
+        match health::failure_reason(&self.services.handle, &excluded, serializable).await {
             None => {
-                self.asked.healthy.inc();
+                self.endpoint_metrics.healthy.inc();
                 text_response(StatusCode::OK, JSON, r#"{"health":"true","reason":""}"#.to_owned())
             }
             Some(reason) => {
-                self.asked.unhealthy.inc();
+                self.endpoint_metrics.unhealthy.inc();
                 tracing::warn!(reason, "serving /health false");
                 let text = serde_json::json!({ "health": "false", "reason": reason });
                 text_response(StatusCode::SERVICE_UNAVAILABLE, JSON, format!("{text}\n"))
@@ -160,10 +163,10 @@ impl HttpEndpoints {
     async fn checks(&self, path: &str, query: &Query) -> Response<Body> {
         let excluded: BTreeSet<&str> = query.values("exclude").collect();
         let mut results = Vec::new();
-        for check in Check::of(path).unwrap_or_default() {
+        for check in Check::for_path(path).unwrap_or_default() {
             if !excluded.contains(check.name()) {
                 let result = check.run(&self.services.handle).await;
-                self.asked.checked(
+                self.endpoint_metrics.record_check(
                     if path.starts_with("/livez") { "livez" } else { "readyz" },
                     check.name(),
                     result.is_ok(),
@@ -181,17 +184,17 @@ impl HttpEndpoints {
     }
 }
 
-/// Builds a text response with content type `kind`.
+/// Builds a text response with content type `content_type`.
 pub(crate) fn text_response(
     status: StatusCode,
-    kind: &'static str,
+    content_type: &'static str,
     text: String,
 ) -> Response<Body> {
     let mut response =
         Response::new(Body::new(http_body_util::Full::new(bytes::Bytes::from(text))));
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
@@ -211,11 +214,11 @@ impl Query {
     }
 
     fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(known, _)| known == name)
+        self.0.iter().any(|(key, _)| key == name)
     }
 
     fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.0.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
+        self.0.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 }
 

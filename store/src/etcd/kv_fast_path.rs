@@ -22,7 +22,7 @@ use tonic::{Request, Status};
 
 use super::Services;
 use super::grpc_metrics::Call;
-use super::reply::{HEAD_BYTES, Reply};
+use super::reply::{FRAME_HEADER_BYTES, Reply};
 use crate::state::shared::Encoded;
 
 const ENCODING: &str = "grpc-encoding";
@@ -36,103 +36,103 @@ pub(super) enum FastPath {
 }
 
 /// A request that must fall back to tonic.
-pub(super) type Unusual = (http::Request<Body>, Call);
+pub(super) type Fallback = (http::Request<Body>, Call);
 
 impl FastPath {
     /// The fast path for a request, if it has one.
-    pub(super) fn of<B>(request: &http::Request<B>) -> Option<Self> {
-        let frequent = match request.uri().path() {
+    pub(super) fn for_request<B>(request: &http::Request<B>) -> Option<Self> {
+        let fast_path = match request.uri().path() {
             "/etcdserverpb.KV/Range" => Self::Range,
             "/etcdserverpb.KV/Put" => Self::Put,
             "/etcdserverpb.KV/Txn" => Self::Txn,
             _ => return None,
         };
-        (!request.headers().contains_key(ENCODING)).then_some(frequent)
+        (!request.headers().contains_key(ENCODING)).then_some(fast_path)
     }
 
     /// Handles a request whose message is at most `bytes_max` bytes.
-    pub(super) async fn answer(
+    pub(super) async fn serve(
         self,
         services: Services,
         request: http::Request<Incoming>,
         bytes_max: usize,
         call: Call,
-    ) -> Result<Response<Reply>, Unusual> {
+    ) -> Result<Response<Reply>, Fallback> {
         match self {
             Self::Range => {
-                let range = |sent_request: Request<_>| async move {
+                let range = |grpc_request: Request<_>| async move {
                     let (message, confirmed) = services
-                        .of(&sent_request)
+                        .handle_for(&grpc_request)
                         .await?
-                        .range_encoded(sent_request.into_inner(), HEAD_BYTES)
+                        .range_encoded(grpc_request.into_inner(), FRAME_HEADER_BYTES)
                         .await?;
                     Ok((message, confirmed.map(Instant::into_std)))
                 };
-                one(request, bytes_max, call, range).await
+                serve_unary(request, bytes_max, call, range).await
             }
             Self::Put => {
-                let put = |sent_request| async move {
-                    Ok((framed(services.put(sent_request).await?.get_ref()), None))
+                let put = |grpc_request| async move {
+                    Ok((encode_framed(services.put(grpc_request).await?.get_ref()), None))
                 };
-                one(request, bytes_max, call, put).await
+                serve_unary(request, bytes_max, call, put).await
             }
             Self::Txn => {
-                let txn = |sent_request| async move {
-                    Ok((framed(services.txn(sent_request).await?.get_ref()), None))
+                let txn = |grpc_request| async move {
+                    Ok((encode_framed(services.txn(grpc_request).await?.get_ref()), None))
                 };
-                one(request, bytes_max, call, txn).await
+                serve_unary(request, bytes_max, call, txn).await
             }
         }
     }
 }
 
 /// Encodes a message after space reserved for its gRPC frame header.
-fn framed(message: &impl Message) -> Encoded {
-    let mut bytes = Vec::with_capacity(HEAD_BYTES + message.encoded_len());
-    bytes.put_bytes(0, HEAD_BYTES);
+fn encode_framed(message: &impl Message) -> Encoded {
+    let mut bytes = Vec::with_capacity(FRAME_HEADER_BYTES + message.encoded_len());
+    bytes.put_bytes(0, FRAME_HEADER_BYTES);
     message.encode_raw(&mut bytes);
     vec![bytes].into()
 }
 
 /// A response and, for a linearizable read, when a quorum confirmed the read index.
-type Answer = (Encoded, Option<std::time::Instant>);
+type EncodedResponse = (Encoded, Option<std::time::Instant>);
 
-async fn one<M, F>(
+async fn serve_unary<M, F>(
     request: http::Request<Incoming>,
     bytes_max: usize,
     call: Call,
-    answer: impl FnOnce(Request<M>) -> F,
-) -> Result<Response<Reply>, Unusual>
+    handler: impl FnOnce(Request<M>) -> F,
+) -> Result<Response<Reply>, Fallback>
 where
     M: Message + Default,
-    F: Future<Output = Result<Answer, Status>>,
+    F: Future<Output = Result<EncodedResponse, Status>>,
 {
-    let (head, body) = request.into_parts();
-    let (message, received) = match read(body, bytes_max).await {
+    let (parts, body) = request.into_parts();
+    let (message, received) = match read_message(body, bytes_max).await {
         Ok(read) => read,
-        Err(body) => return Err((http::Request::from_parts(head, body), call)),
+        Err(body) => return Err((http::Request::from_parts(parts, body), call)),
     };
-    let mut ending = call.ending();
-    let sent_request =
-        Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, message);
-    let answer = answer(sent_request).await.map(|(message, confirmed)| {
-        ending.confirmed(confirmed);
+    let mut completion = call.into_completion();
+    let grpc_request =
+        Request::from_parts(MetadataMap::from_headers(parts.headers), parts.extensions, message);
+    let response = handler(grpc_request).await.map(|(message, confirmed)| {
+        completion.set_confirmed_at(confirmed);
         message
     });
-    ending.end(received, answer.as_ref().map(Encoded::bytes).map_err(Status::code));
-    Ok(answer.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
+    completion.complete(received, response.as_ref().map(Encoded::bytes).map_err(Status::code));
+    Ok(response.map_or_else(|status| status.into_http().map(Reply::Other), Reply::message))
 }
 
 /// Decodes a body that holds exactly one valid message, and returns the message and the number of
 /// bytes received. Any other body is reassembled and returned as the error, for the fallback to
 /// tonic.
-async fn read<M: Message + Default>(
+async fn read_message<M: Message + Default>(
     mut body: Incoming,
     bytes_max: usize,
 ) -> Result<(M, usize), Body> {
     let mut chunks = Vec::new();
     let mut received = 0;
-    while received <= HEAD_BYTES + bytes_max
+    while received <= FRAME_HEADER_BYTES + bytes_max
         && let Some(frame) = body.frame().await
     {
         match frame.map(Frame::into_data) {
@@ -143,26 +143,31 @@ async fn read<M: Message + Default>(
             // Request trailers are ignored.
             Ok(Err(_)) => {}
             Err(error) => {
-                return Err(again(chunks, Some(Status::from_error(Box::new(error))), body));
+                return Err(reassemble_body(
+                    chunks,
+                    Some(Status::from_error(Box::new(error))),
+                    body,
+                ));
             }
         }
     }
-    let whole = if let [one] = chunks.as_slice() { one.clone() } else { chunks.concat().into() };
-    let is_usual = whole.split_first_chunk().is_some_and(
-        |([kind, length @ ..], message): (&[u8; HEAD_BYTES], _)| {
-            *kind == 0
+    let bytes =
+        if let [chunk] = chunks.as_slice() { chunk.clone() } else { chunks.concat().into() };
+    let is_single_message = bytes.split_first_chunk().is_some_and(
+        |([compressed, length @ ..], message): (&[u8; FRAME_HEADER_BYTES], _)| {
+            *compressed == 0
                 && u32::from_be_bytes(*length) as usize == message.len()
                 && message.len() <= bytes_max
         },
     );
-    if is_usual && let Ok(message) = M::decode(whole.slice(HEAD_BYTES..)) {
+    if is_single_message && let Ok(message) = M::decode(bytes.slice(FRAME_HEADER_BYTES..)) {
         return Ok((message, received));
     }
-    Err(again(vec![whole], None, body))
+    Err(reassemble_body(vec![bytes], None, body))
 }
 
 /// Reassembles a partially consumed body.
-fn again(read: Vec<Bytes>, error: Option<Status>, rest: Incoming) -> Body {
+fn reassemble_body(read: Vec<Bytes>, error: Option<Status>, rest: Incoming) -> Body {
     let read = read.into_iter().map(Ok).chain(error.map(Err));
     let rest = rest
         .into_data_stream()

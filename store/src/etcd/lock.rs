@@ -7,38 +7,38 @@ use kontiki_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRe
 use tonic::{Request, Response, Status};
 
 use super::Services;
-use super::queue::{self, Taken, Waiting};
+use super::queue::{self, DequeueGuard, Enqueued};
 use crate::kv::Kv;
 
 #[tonic::async_trait]
 impl Lock for Services {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let store = self.of(&request).await?;
+        let store = self.handle_for(&request).await?;
         let LockRequest { name, lease } = request.into_inner();
         let lease = queue::lease(&store, lease).await?;
-        let Taken { place, was_first, header, .. } =
-            queue::take(&store, &name, lease, bytes::Bytes::new()).await?;
+        let Enqueued { entry, was_head, header, .. } =
+            queue::enqueue(&store, &name, lease, bytes::Bytes::new()).await?;
         // The current holder skips the wait, because a failed wait would release its lock.
-        if was_first {
-            return Ok(Response::new(LockResponse { header, key: place.key }));
+        if was_head {
+            return Ok(Response::new(LockResponse { header, key: entry.key }));
         }
-        let waiting = Waiting::new(&store, &place);
-        queue::wait(&store, &name, &place).await?;
+        let guard = DequeueGuard::new(&store, &entry);
+        queue::wait_until_head(&store, &name, &entry).await?;
         // The lease may have expired during the wait, deleting the queue entry.
         let held =
-            store.range(pb::RangeRequest { key: place.key.clone(), ..Default::default() }).await?;
+            store.range(pb::RangeRequest { key: entry.key.clone(), ..Default::default() }).await?;
         if held.kvs.is_empty() {
             return Err(Status::unknown("mutex: session is expired"));
         }
-        waiting.arrived();
-        Ok(Response::new(LockResponse { header: held.header, key: place.key }))
+        guard.disarm();
+        Ok(Response::new(LockResponse { header: held.header, key: entry.key }))
     }
 
     async fn unlock(
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let store = self.of(&request).await?;
+        let store = self.handle_for(&request).await?;
         let key = request.into_inner().key;
         let deleted =
             store.delete_range(pb::DeleteRangeRequest { key, ..Default::default() }).await?;

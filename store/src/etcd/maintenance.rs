@@ -13,7 +13,7 @@ use tonic_health::ServingStatus;
 use super::Services;
 use crate::error::Error;
 use crate::kv::Kv;
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 
 /// The service name for the server's overall status in the gRPC health protocol.
 const ALL_SERVICES: &str = "";
@@ -24,7 +24,7 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::AlarmRequest>,
     ) -> Result<Response<pb::AlarmResponse>, Status> {
-        let alarms = self.of(&request).await?.alarm(request.into_inner()).await?;
+        let alarms = self.handle_for(&request).await?.alarm(request.into_inner()).await?;
         Ok(Response::new(pb::AlarmResponse { header: self.header(), alarms }))
     }
 
@@ -32,7 +32,7 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         handle.check_authenticated()?;
         Ok(Response::new(handle.status().await?))
     }
@@ -41,7 +41,7 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         let health = self.health.clone();
         handle.check_admin()?;
         let defragment = async move {
@@ -52,9 +52,9 @@ impl pb::maintenance_server::Maintenance for Services {
                 );
                 health.set_service_status(ALL_SERVICES, ServingStatus::NotServing).await;
             }
-            let done = handle.defragment().await;
+            let result = handle.defragment().await;
             health.set_service_status(ALL_SERVICES, ServingStatus::Serving).await;
-            done
+            result
         };
         // Spawned, so that the health status is restored even if the caller disconnects.
         tokio::spawn(defragment).await.map_err(|_| Error::Stopped)??;
@@ -68,14 +68,16 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::HashRequest>,
     ) -> Result<Response<pb::HashResponse>, Status> {
-        Ok(Response::new(self.of(&request).await?.hash_all().await?))
+        Ok(Response::new(self.handle_for(&request).await?.hash_all().await?))
     }
 
     async fn hash_kv(
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        Ok(Response::new(self.of(&request).await?.hash_kv(request.into_inner().revision).await?))
+        Ok(Response::new(
+            self.handle_for(&request).await?.hash_kv(request.into_inner().revision).await?,
+        ))
     }
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
@@ -84,22 +86,22 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let handle = self.of(&request).await?;
+        let handle = self.handle_for(&request).await?;
         handle.check_admin()?;
         let metrics = &handle.core.metrics;
-        let parts = crate::backup::send(
+        let chunks = crate::backup::send(
             handle.core.state.clone(),
             metrics.snapshot.clone(),
-            Counted::new(&metrics.reads),
+            GaugeGuard::new(&metrics.reads),
         );
-        Ok(Response::new(Box::pin(ReceiverStream::new(parts))))
+        Ok(Response::new(Box::pin(ReceiverStream::new(chunks))))
     }
 
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.of(&request).await?.move_leader(request.into_inner().target_id).await?;
+        self.handle_for(&request).await?.move_leader(request.into_inner().target_id).await?;
         Ok(Response::new(pb::MoveLeaderResponse { header: self.header() }))
     }
 
@@ -108,9 +110,9 @@ impl pb::maintenance_server::Maintenance for Services {
         &self,
         request: Request<pb::DowngradeRequest>,
     ) -> Result<Response<pb::DowngradeResponse>, Status> {
-        self.of(&request).await?.check_admin()?;
+        self.handle_for(&request).await?.check_admin()?;
         let request = request.into_inner();
-        let refused = match request.action() {
+        let error = match request.action() {
             DowngradeAction::Cancel => Error::NoInflightDowngrade,
             DowngradeAction::Validate | DowngradeAction::Enable if is_version(&request.version) => {
                 Error::InvalidDowngradeTargetVersion
@@ -119,7 +121,7 @@ impl pb::maintenance_server::Maintenance for Services {
                 Error::WrongDowngradeVersionFormat
             }
         };
-        Err(refused.into())
+        Err(error.into())
     }
 }
 
@@ -132,8 +134,8 @@ impl Services {
 
 /// Whether `text` is MAJOR.MINOR or MAJOR.MINOR.PATCH.
 fn is_version(text: &str) -> bool {
-    let parts: Vec<&str> = text.split('.').collect();
-    (2..=3).contains(&parts.len()) && parts.iter().all(|part| part.parse::<u32>().is_ok())
+    let chunks: Vec<&str> = text.split('.').collect();
+    (2..=3).contains(&chunks.len()) && chunks.iter().all(|part| part.parse::<u32>().is_ok())
 }
 
 #[cfg(test)]

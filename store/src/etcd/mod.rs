@@ -40,7 +40,7 @@ use crate::kv::Kv;
 use crate::service::Handle;
 
 pub(crate) use self::http::text_response;
-pub(crate) use self::serve::{Listener, Serves, serve};
+pub(crate) use self::serve::{Listener, Protocols, serve};
 
 /// State shared by all services.
 #[derive(Clone)]
@@ -66,7 +66,7 @@ struct Credentials {
 }
 
 impl Credentials {
-    fn of<T>(request: &Request<T>) -> Self {
+    fn from_request<T>(request: &Request<T>) -> Self {
         let token = TOKEN_KEYS
             .iter()
             .find_map(|key| request.metadata().get(*key))
@@ -80,39 +80,39 @@ impl Credentials {
 
 impl Services {
     /// A handle that acts on behalf of the request's caller.
-    fn of<'a, T>(
+    fn handle_for<'a, T>(
         &'a self,
         request: &Request<T>,
     ) -> impl Future<Output = Result<Handle, Error>> + Send + use<'a, T> {
-        let shown = Credentials::of(request);
-        async move { self.of_shown(&shown).await }
+        let credentials = Credentials::from_request(request);
+        async move { self.handle_for_credentials(&credentials).await }
     }
 
-    async fn of_shown(&self, shown: &Credentials) -> Result<Handle, Error> {
-        Ok(self.handle.on_behalf_of(self.caller(shown).await?))
+    async fn handle_for_credentials(&self, credentials: &Credentials) -> Result<Handle, Error> {
+        Ok(self.handle.on_behalf_of(self.caller(credentials).await?))
     }
 
     /// Authenticates the credentials.
-    async fn caller(&self, shown: &Credentials) -> Result<Caller, Error> {
+    async fn caller(&self, credentials: &Credentials) -> Result<Caller, Error> {
         let state = &self.handle.core.state;
-        let named = |name: &CommonName| Caller::User { name: name.0.clone(), revision: None };
-        let by_certificate = || Ok(shown.name.as_ref().map_or(Caller::Anonymous, named));
-        let Some(token) = &shown.token else { return by_certificate() };
-        let read = || match state.auth().enabled {
-            true => state.tokens().read(token, Instant::now()),
+        let as_user = |name: &CommonName| Caller::User { name: name.0.clone(), revision: None };
+        let by_certificate = || Ok(credentials.name.as_ref().map_or(Caller::Anonymous, as_user));
+        let Some(token) = &credentials.token else { return by_certificate() };
+        let verify_token = || match state.auth().enabled {
+            true => state.tokens().verify(token, Instant::now()),
             false => Err(Error::AuthNotEnabled),
         };
-        let mut known = read();
+        let mut caller = verify_token();
         // Auth may have just been enabled, or the token just issued, through another member.
-        let is_behind = match known {
+        let is_behind = match caller {
             Err(Error::AuthNotEnabled) => self.is_behind(token),
             Err(Error::InvalidAuthToken) => true,
             _ => false,
         };
         if is_behind && self.handle.read_index().await.is_ok() {
-            known = read();
+            caller = verify_token();
         }
-        if known == Err(Error::AuthNotEnabled) { by_certificate() } else { known }
+        if caller == Err(Error::AuthNotEnabled) { by_certificate() } else { caller }
     }
 
     /// Whether auth may have been enabled by an entry that this member has not applied yet, based

@@ -24,7 +24,7 @@ const SESSION_SECONDS: i64 = 60;
 
 /// An entry in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct QueueEntry {
     pub(super) key: Bytes,
     /// The key's create revision, which orders the queue.
     pub(super) revision: i64,
@@ -39,7 +39,7 @@ pub(super) fn prefix(name: &[u8]) -> Bytes {
 }
 
 /// The `range_end` for `prefix`, which must end in a slash.
-fn end(prefix: &Bytes) -> Bytes {
+fn prefix_end(prefix: &Bytes) -> Bytes {
     let mut end = BytesMut::from(prefix.as_ref());
     if let Some(last) = end.last_mut() {
         *last += 1;
@@ -47,82 +47,91 @@ fn end(prefix: &Bytes) -> Bytes {
     end.freeze()
 }
 
-/// Returns the client's lease, or grants a new one if `given` is 0.
-pub(super) async fn lease(store: &Handle, given: i64) -> Result<i64, Error> {
-    if given != 0 {
-        return Ok(given);
+/// Returns the client's lease, or grants a new one if `requested` is 0.
+pub(super) async fn lease(store: &Handle, requested: i64) -> Result<i64, Error> {
+    if requested != 0 {
+        return Ok(requested);
     }
     Ok(store.lease_grant(pb::LeaseGrantRequest { ttl: SESSION_SECONDS, id: 0 }).await?.id)
 }
 
 /// The result of joining a queue.
-pub(super) struct Taken {
-    pub(super) place: Place,
+pub(super) struct Enqueued {
+    pub(super) entry: QueueEntry,
     /// The existing key-value pair, if the lease already had an entry.
-    pub(super) before: Option<KeyValue>,
+    pub(super) existing: Option<KeyValue>,
     /// Whether the entry already existed and was at the head of the queue.
-    pub(super) was_first: bool,
+    pub(super) was_head: bool,
     pub(super) header: Option<pb::ResponseHeader>,
 }
 
 /// Adds an entry for a lease to a queue, or finds its existing entry.
-pub(super) async fn take(
+pub(super) async fn enqueue(
     store: &Handle,
     name: &[u8],
     lease: i64,
     value: Bytes,
-) -> Result<Taken, Error> {
+) -> Result<Enqueued, Error> {
     let mut key = BytesMut::from(prefix(name).as_ref());
     key.put_slice(format!("{lease:x}").as_bytes());
     let key = key.freeze();
     let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-    let answer = store
+    let txn = store
         .txn(pb::TxnRequest {
-            compare: vec![taken_at(&key, 0)],
+            compare: vec![created_at(&key, 0)],
             success: vec![operation(pb::request_op::Request::RequestPut(put))],
-            failure: [get, first_of(name)]
+            failure: [get, head_request(name)]
                 .map(pb::request_op::Request::RequestRange)
                 .map(operation)
                 .into(),
         })
         .await?;
-    let mut found = answer.responses.into_iter().filter_map(|response| match response.response {
-        Some(pb::response_op::Response::ResponseRange(found)) => found.kvs.into_iter().next(),
+    let mut kvs = txn.responses.into_iter().filter_map(|response| match response.response {
+        Some(pb::response_op::Response::ResponseRange(range)) => range.kvs.into_iter().next(),
         _ => None,
     });
-    let before = found.next();
-    let first = found.next();
-    let now = answer.header.as_ref().map_or(0, |header| header.revision);
-    let revision = before.as_ref().map_or(now, |before| before.create_revision);
-    let was_first = first.is_some_and(|first| first.create_revision == revision);
-    Ok(Taken { place: Place { key, revision, lease }, before, was_first, header: answer.header })
+    let existing = kvs.next();
+    let head_entry = kvs.next();
+    let current_revision = txn.header.as_ref().map_or(0, |header| header.revision);
+    let revision = existing.as_ref().map_or(current_revision, |existing| existing.create_revision);
+    let was_head = head_entry.is_some_and(|head_entry| head_entry.create_revision == revision);
+    Ok(Enqueued {
+        entry: QueueEntry { key, revision, lease },
+        existing,
+        was_head,
+        header: txn.header,
+    })
 }
 
 /// Waits until no earlier entry remains.
-pub(super) async fn wait(store: &Handle, name: &[u8], place: &Place) -> Result<(), Error> {
+pub(super) async fn wait_until_head(
+    store: &Handle,
+    name: &[u8],
+    entry: &QueueEntry,
+) -> Result<(), Error> {
     let prefix = prefix(name);
     loop {
-        let before = pb::RangeRequest {
+        let predecessor = pb::RangeRequest {
             key: prefix.clone(),
-            range_end: end(&prefix),
+            range_end: prefix_end(&prefix),
             limit: 1,
             sort_order: SortOrder::Descend.into(),
             sort_target: SortTarget::Create.into(),
-            max_create_revision: place.revision - 1,
+            max_create_revision: entry.revision - 1,
             keys_only: true,
             ..Default::default()
         };
-        let found = store.range(before).await?;
-        let Some(before) = found.kvs.into_iter().next() else { return Ok(()) };
-        let now = found.header.map_or(0, |header| header.revision);
-        gone(store, before.key, now + 1).await?;
+        let range = store.range(predecessor).await?;
+        let Some(predecessor) = range.kvs.into_iter().next() else { return Ok(()) };
+        let current_revision = range.header.map_or(0, |header| header.revision);
+        wait_for_delete(store, predecessor.key, current_revision + 1).await?;
     }
 }
 
 /// Waits until a key is deleted at or after revision `from`. Also returns if that revision was
 /// compacted, so the caller must check again.
-async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
+async fn wait_for_delete(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
     let request = pb::WatchCreateRequest {
         key,
         start_revision: from,
@@ -139,18 +148,18 @@ async fn gone(store: &Handle, key: Bytes, from: i64) -> Result<(), Error> {
 }
 
 /// The first entry of a queue.
-pub(super) async fn first(
+pub(super) async fn head(
     store: &Handle,
     name: &[u8],
 ) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
-    let found = store.range(first_of(name)).await?;
-    Ok((found.kvs.into_iter().next(), found.header))
+    let range = store.range(head_request(name)).await?;
+    Ok((range.kvs.into_iter().next(), range.header))
 }
 
-fn first_of(name: &[u8]) -> pb::RangeRequest {
+fn head_request(name: &[u8]) -> pb::RangeRequest {
     let prefix = prefix(name);
     pb::RangeRequest {
-        range_end: end(&prefix),
+        range_end: prefix_end(&prefix),
         key: prefix,
         limit: 1,
         sort_order: SortOrder::Ascend.into(),
@@ -161,14 +170,14 @@ fn first_of(name: &[u8]) -> pb::RangeRequest {
 
 /// Waits for the first entry of an empty queue and returns it with the revision of its creation.
 /// Returns `None` if `from` was compacted, in which case the caller must retry.
-pub(super) async fn filled(
+pub(super) async fn wait_for_first_entry(
     store: &impl Kv,
     name: &[u8],
     from: i64,
 ) -> Result<(Option<KeyValue>, Option<pb::ResponseHeader>), Error> {
     let key = prefix(name);
     let request = pb::WatchCreateRequest {
-        range_end: end(&key),
+        range_end: prefix_end(&key),
         key,
         start_revision: from,
         ..Default::default()
@@ -192,35 +201,35 @@ pub(super) async fn filled(
 
 /// Executes `request` only if the queue entry still exists. Returns whether the request was
 /// executed.
-pub(super) async fn while_held(
+pub(super) async fn txn_if_queued(
     store: &Handle,
     key: &Bytes,
     revision: i64,
     request: pb::request_op::Request,
 ) -> Result<(bool, Option<pb::ResponseHeader>), Error> {
     let txn = pb::TxnRequest {
-        compare: vec![taken_at(key, revision)],
+        compare: vec![created_at(key, revision)],
         success: vec![operation(request)],
         ..Default::default()
     };
-    let answer = store.txn(txn).await?;
-    Ok((answer.succeeded, answer.header))
+    let response = store.txn(txn).await?;
+    Ok((response.succeeded, response.header))
 }
 
 /// Removes an entry from its queue.
-pub(super) async fn leave(
+pub(super) async fn dequeue(
     store: &Handle,
     key: &Bytes,
     revision: i64,
 ) -> Result<Option<pb::ResponseHeader>, Error> {
     let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
     let (_, header) =
-        while_held(store, key, revision, pb::request_op::Request::RequestDeleteRange(delete))
+        txn_if_queued(store, key, revision, pb::request_op::Request::RequestDeleteRange(delete))
             .await?;
     Ok(header)
 }
 
-fn taken_at(key: &Bytes, revision: i64) -> pb::Compare {
+fn created_at(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
         result: CompareResult::Equal.into(),
         target: CompareTarget::Create.into(),
@@ -235,29 +244,29 @@ fn operation(request: pb::request_op::Request) -> pb::RequestOp {
 }
 
 /// A guard that removes the entry if the call is cancelled or fails while waiting.
-pub(super) struct Waiting {
+pub(super) struct DequeueGuard {
     store: Handle,
-    place: Option<Place>,
+    entry: Option<QueueEntry>,
 }
 
-impl Waiting {
-    pub(super) fn new(store: &Handle, place: &Place) -> Self {
-        Self { store: store.clone(), place: Some(place.clone()) }
+impl DequeueGuard {
+    pub(super) fn new(store: &Handle, entry: &QueueEntry) -> Self {
+        Self { store: store.clone(), entry: Some(entry.clone()) }
     }
 
     /// Disarms the guard once the entry is at the head of the queue.
-    pub(super) fn arrived(mut self) {
-        self.place = None;
+    pub(super) fn disarm(mut self) {
+        self.entry = None;
     }
 }
 
-impl Drop for Waiting {
+impl Drop for DequeueGuard {
     fn drop(&mut self) {
-        let Some(place) = self.place.take() else { return };
+        let Some(entry) = self.entry.take() else { return };
         // Without a runtime, or if the delete fails, the entry expires with its lease.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let store = self.store.clone();
-        runtime.spawn(async move { leave(&store, &place.key, place.revision).await.map(drop) });
+        runtime.spawn(async move { dequeue(&store, &entry.key, entry.revision).await.map(drop) });
     }
 }
 
@@ -271,7 +280,7 @@ mod tests {
     fn queue_key_range_is_name_with_slash_prefix() {
         let prefix = prefix(b"jobs");
         assert_eq!(prefix, "jobs/");
-        assert_eq!(end(&prefix), "jobs0");
+        assert_eq!(prefix_end(&prefix), "jobs0");
     }
 
     #[tokio::test]
@@ -282,17 +291,17 @@ mod tests {
             value: value.into(),
             ..Default::default()
         };
-        let begun = store.put(put("one")).await.unwrap().header.unwrap().revision;
+        let created = store.put(put("one")).await.unwrap().header.unwrap().revision;
         store.put(put("two")).await.unwrap();
         store
             .delete_range(pb::DeleteRangeRequest { key: "chair/7".into(), ..Default::default() })
             .await
             .unwrap();
-        let (leader, header) = filled(&store, b"chair", begun).await.unwrap();
+        let (leader, header) = wait_for_first_entry(&store, b"chair", created).await.unwrap();
         assert_eq!(leader.unwrap().value, "one");
         assert_eq!(
             header.unwrap().revision,
-            begun,
+            created,
             "the header has the creation revision, so later proclamations are not skipped"
         );
     }

@@ -16,31 +16,31 @@ use crate::buffer_pool;
 use crate::state::shared::{Encoded, SharedResponse};
 
 /// Size of the gRPC frame header: a compression flag and the message length.
-pub(super) const HEAD_BYTES: usize = 5;
+pub(super) const FRAME_HEADER_BYTES: usize = 5;
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const STATUS: &str = "grpc-status";
 
 pub(super) enum Reply {
     /// A single message, followed by trailers with status `OK`.
-    Message(Left),
+    Message(UnsentMessage),
     /// Any other body.
     Other(Body),
 }
 
 /// The unsent part of a message.
 #[derive(Default)]
-pub(super) struct Left {
+pub(super) struct UnsentMessage {
     /// Chunks that belong only to this response, in reverse order.
-    own: Vec<Bytes>,
+    owned: Vec<Bytes>,
     /// Chunks shared with other responses, and the number already sent.
     shared: Option<(Arc<SharedResponse>, usize)>,
     /// Whether the trailers have been sent.
     ended: bool,
 }
 
-impl Left {
+impl UnsentMessage {
     fn next(&mut self) -> Option<Bytes> {
-        self.own.pop().or_else(|| {
+        self.owned.pop().or_else(|| {
             let (shared, sent) = self.shared.as_mut()?;
             *sent += 1;
             shared.chunks().get(*sent - 1).cloned()
@@ -51,15 +51,15 @@ impl Left {
 impl Reply {
     /// Builds a unary response. `message` must start with space reserved for the frame header.
     pub(super) fn message(message: Encoded) -> Response<Self> {
-        let length = message.bytes().saturating_sub(HEAD_BYTES);
-        let Encoded { mut own, shared } = message;
-        if let Some(first) = own.first_mut() {
-            first[1..HEAD_BYTES]
+        let length = message.bytes().saturating_sub(FRAME_HEADER_BYTES);
+        let Encoded { own: mut owned, shared } = message;
+        if let Some(first) = owned.first_mut() {
+            first[1..FRAME_HEADER_BYTES]
                 .copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes());
         }
-        let own = own.into_iter().rev().map(buffer_pool::into_bytes).collect();
-        let mut response = Response::new(Self::Message(Left {
-            own,
+        let owned = owned.into_iter().rev().map(buffer_pool::into_bytes).collect();
+        let mut response = Response::new(Self::Message(UnsentMessage {
+            owned,
             shared: shared.map(|shared| (shared, 0)),
             ended: false,
         }));
@@ -69,13 +69,13 @@ impl Reply {
 }
 
 /// Appends a framed message. `rest` holds additional fields that are already encoded.
-pub(super) fn put_message(message: &impl Message, rest: &[u8], into: &mut Vec<u8>) {
+pub(super) fn put_message(message: &impl Message, rest: &[u8], buffer: &mut Vec<u8>) {
     let length = message.encoded_len() + rest.len();
-    buffer_pool::reserve(into, HEAD_BYTES + length);
-    into.put_u8(0);
-    into.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    message.encode_raw(into);
-    into.put_slice(rest);
+    buffer_pool::reserve(buffer, FRAME_HEADER_BYTES + length);
+    buffer.put_u8(0);
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    message.encode_raw(buffer);
+    buffer.put_slice(rest);
 }
 
 /// A streaming body: chunks of one or more messages, followed by the status.
@@ -131,9 +131,9 @@ impl HttpBody for Reply {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self {
-            Self::Message(left) => Poll::Ready(match left.next() {
+            Self::Message(unsent) => Poll::Ready(match unsent.next() {
                 Some(chunk) => Some(Ok(Frame::data(chunk))),
-                None if !std::mem::replace(&mut left.ended, true) => {
+                None if !std::mem::replace(&mut unsent.ended, true) => {
                     Some(Ok(Frame::trailers(success())))
                 }
                 None => None,
@@ -144,7 +144,7 @@ impl HttpBody for Reply {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Self::Message(left) => left.ended,
+            Self::Message(unsent) => unsent.ended,
             Self::Other(body) => body.is_end_stream(),
         }
     }

@@ -20,9 +20,9 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-use super::clients::Client;
-use super::executor::{Calls, ConnectionTask};
-use super::grpc_metrics::Meter;
+use super::clients::VersionCounters;
+use super::executor::{CallExecutor, ConnectionTask};
+use super::grpc_metrics::GrpcMetrics;
 use super::http::HttpEndpoints;
 use super::kv_fast_path::FastPath;
 use super::reply::Reply;
@@ -36,9 +36,9 @@ use crate::tls::{self, Connection};
 
 /// The protocols that a listener serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Serves {
+pub(crate) enum Protocols {
     /// gRPC and HTTP.
-    Everything,
+    GrpcAndHttp,
     /// gRPC only.
     Grpc,
     /// HTTP only.
@@ -53,12 +53,12 @@ pub(crate) struct Listener {
     pub(crate) tls: bool,
     /// Whether plaintext connections are accepted. If `tls` is also set, the listener accepts both
     /// plaintext and TLS.
-    pub(crate) clear: bool,
-    pub(crate) serves: Serves,
+    pub(crate) plaintext: bool,
+    pub(crate) protocols: Protocols,
 }
 
 /// Path prefixes of the RPCs that learners serve.
-const FOR_LEARNERS: [&str; 5] = [
+const LEARNER_PATHS: [&str; 5] = [
     "/etcdserverpb.KV/Range",
     "/etcdserverpb.Maintenance/Status",
     "/etcdserverpb.Maintenance/Snapshot",
@@ -77,43 +77,43 @@ pub(crate) fn serve(handle: &Handle, listeners: Vec<Listener>, config: Option<tl
     // set the `hasleader` metadata.
     let (health, health_service) = tonic_health::server::health_reporter();
     let services = Services { handle: handle.clone(), health };
-    let keys = keys(&services);
+    let kv = kv_server(&services);
     let routes = routes(&services, health_service);
-    let request_bytes_max = largest_request(&services);
+    let request_bytes_max = max_message_bytes(&services);
     let options = &handle.core.options;
-    let meter = Arc::new(Meter::new(options.extensive_metrics, options.slow_request));
-    let pages = Arc::new(HttpEndpoints::new(services, routes.clone(), &meter));
+    let grpc_metrics = Arc::new(GrpcMetrics::new(options.extensive_metrics, options.slow_request));
+    let http_endpoints = Arc::new(HttpEndpoints::new(services, routes.clone(), &grpc_metrics));
     for listener in listeners {
         let config = config.clone().filter(|_| listener.tls);
-        let keys = keys.clone();
+        let kv = kv.clone();
         let routes = routes.clone();
-        let pages = pages.clone();
-        let meter = meter.clone();
-        let front = Front {
-            serves: listener.serves,
-            keys,
+        let http_endpoints = http_endpoints.clone();
+        let grpc_metrics = grpc_metrics.clone();
+        let router = Router {
+            protocols: listener.protocols,
+            kv,
             request_bytes_max,
             routes,
-            pages,
-            meter,
+            http_endpoints,
+            grpc_metrics,
             client: OnceLock::new(),
             name: None,
         };
-        handle.core.listeners.spawn(accept(front, listener, config, stop.clone()));
+        handle.core.listeners.spawn(accept(router, listener, config, stop.clone()));
     }
 }
 
 /// The KV service without the router.
-type Keys = KvServer<Services>;
+type KvService = KvServer<Services>;
 
-fn keys(services: &Services) -> Keys {
+fn kv_server(services: &Services) -> KvService {
     KvServer::new(services.clone())
-        .max_decoding_message_size(largest_request(services))
+        .max_decoding_message_size(max_message_bytes(services))
         .max_encoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
 /// Maximum gRPC message size: the request limit plus an allowance for overhead.
-fn largest_request(services: &Services) -> usize {
+fn max_message_bytes(services: &Services) -> usize {
     services.handle.core.options.request_bytes_max + 512 * 1024
 }
 
@@ -124,11 +124,11 @@ fn routes<H>(
 where
     H: tonic_health::pb::health_server::Health,
 {
-    let largest = largest_request(services);
-    let mut routes = Routes::new(keys(services));
+    let max_bytes = max_message_bytes(services);
+    let mut routes = Routes::new(kv_server(services));
     let services = || services.clone();
     routes = routes
-        .add_service(WatchServer { services: services(), bytes_max: largest })
+        .add_service(WatchServer { services: services(), bytes_max: max_bytes })
         .add_service(pb::lease_server::LeaseServer::new(services()))
         .add_service(pb::cluster_server::ClusterServer::new(services()))
         .add_service(pb::maintenance_server::MaintenanceServer::new(services()))
@@ -146,27 +146,29 @@ where
 }
 
 async fn accept(
-    front: Front,
+    router: Router,
     listener: Listener,
     config: Option<tls::ServerTls>,
     stop: CancellationToken,
 ) {
     // As in etcd, connections wait in the listen backlog until the member is ready, because earlier
     // responses could be stale.
-    if listener.serves != Serves::Metrics && front.pages.services().handle.ready().await.is_err() {
+    if listener.protocols != Protocols::Metrics
+        && router.http_endpoints.services().handle.ready().await.is_err()
+    {
         return;
     }
     let Ok(address) = listener.socket.address() else { return };
-    let traffic = match listener.serves {
-        Serves::Everything => "grpc+http",
-        Serves::Grpc => "grpc",
-        Serves::Http => "http",
-        Serves::Metrics => "metrics",
+    let traffic = match listener.protocols {
+        Protocols::GrpcAndHttp => "grpc+http",
+        Protocols::Grpc => "grpc",
+        Protocols::Http => "http",
+        Protocols::Metrics => "metrics",
     };
     if config.is_some() {
         tracing::info!(traffic, %address, "serving client traffic securely");
     }
-    if config.is_none() || listener.clear {
+    if config.is_none() || listener.plaintext {
         tracing::info!(
             traffic,
             %address,
@@ -180,27 +182,28 @@ async fn accept(
              colon",
         );
     }
-    let callers = tls::Callers {
+    let policy = tls::AcceptPolicy {
         kind: "client",
         are_members: false,
         from_their_address: false,
-        may_be_clear: listener.clear,
+        may_be_clear: listener.plaintext,
     };
-    let name_users = front.pages.services().handle.core.options.certificates_name_users;
-    let (mut incoming, accepting) =
-        tls::accept_reloading(callers, listener.socket, config, stop.clone());
-    front.pages.services().handle.core.listeners.spawn(accepting);
+    let certificates_name_users =
+        router.http_endpoints.services().handle.core.options.certificates_name_users;
+    let (mut incoming, accept_loop) =
+        tls::accept_reloading(policy, listener.socket, config, stop.clone());
+    router.http_endpoints.services().handle.core.listeners.spawn(accept_loop);
     // Without explicit cancellation, pending handshakes would delay shutdown.
     while let Some(Some(Ok(connection))) = stop.run_until_cancelled(incoming.recv()).await {
-        let mut front = front.clone();
-        front.name = connection.common_name().filter(|_| name_users).map(CommonName);
-        tokio::spawn(serve_connection(connection, front, stop.clone()));
+        let mut router = router.clone();
+        router.name = connection.common_name().filter(|_| certificates_name_users).map(CommonName);
+        tokio::spawn(serve_connection(connection, router, stop.clone()));
     }
 }
 
-/// Configures HTTP/1 and HTTP/2 for a connection that spawns its calls on `calls`.
-fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
-    let mut builder = Builder::new(calls.clone());
+/// Configures HTTP/1 and HTTP/2 for a connection that spawns its calls on `executor`.
+fn builder(options: &Options, executor: &CallExecutor) -> Builder<CallExecutor> {
+    let mut builder = Builder::new(executor.clone());
     builder
         .http2()
         .timer(TokioTimer::new())
@@ -217,35 +220,35 @@ fn builder(options: &Options, calls: &Calls) -> Builder<Calls> {
     builder
 }
 
-async fn serve_connection(connection: Connection, front: Front, stop: CancellationToken) {
-    let calls = Calls::default();
-    let gathering = CoalescingIo::new(connection);
-    let builder = builder(&front.pages.services().handle.core.options, &calls);
-    let serving = builder.serve_connection(TokioIo::new(gathering.clone()), front);
+async fn serve_connection(connection: Connection, router: Router, stop: CancellationToken) {
+    let executor = CallExecutor::default();
+    let io = CoalescingIo::new(connection);
+    let builder = builder(&router.http_endpoints.services().handle.core.options, &executor);
+    let serving = builder.serve_connection(TokioIo::new(io.clone()), router);
     tokio::select! {
         biased;
         // Connection errors are ignored: clients may disconnect abruptly.
-        () = ConnectionTask::new(serving, gathering, calls) => {}
+        () = ConnectionTask::new(serving, io, executor) => {}
         () = stop.cancelled() => {}
     }
 }
 
 /// Admits, counts and routes the requests of a connection.
 #[derive(Clone)]
-struct Front {
-    serves: Serves,
+struct Router {
+    protocols: Protocols,
     /// Fallback for KV requests that the fast path does not handle.
-    keys: Keys,
+    kv: KvService,
     request_bytes_max: usize,
     routes: Routes,
-    pages: Arc<HttpEndpoints>,
-    meter: Arc<Meter>,
+    http_endpoints: Arc<HttpEndpoints>,
+    grpc_metrics: Arc<GrpcMetrics>,
     /// Cached counters for the client's API version, which rarely changes within a connection.
-    client: OnceLock<Arc<Client>>,
+    client: OnceLock<Arc<VersionCounters>>,
     name: Option<CommonName>,
 }
 
-impl hyper::service::Service<Request<Incoming>> for Front {
+impl hyper::service::Service<Request<Incoming>> for Router {
     type Response = Response<Reply>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Reply>, Infallible>> + Send>>;
@@ -254,41 +257,43 @@ impl hyper::service::Service<Request<Incoming>> for Front {
         if let Some(name) = &self.name {
             request.extensions_mut().insert(name.clone());
         }
-        let kind = request.headers().get(header::CONTENT_TYPE).map(::http::HeaderValue::as_bytes);
-        let is_grpc = kind.is_some_and(|kind| kind.starts_with(b"application/grpc"));
-        if !is_grpc || matches!(self.serves, Serves::Http | Serves::Metrics) {
-            let pages = self.pages.clone();
-            let serves = self.serves;
-            return Box::pin(
-                async move { Ok(pages.answer(request, serves).await.map(Reply::Other)) },
-            );
+        let content_type =
+            request.headers().get(header::CONTENT_TYPE).map(::http::HeaderValue::as_bytes);
+        let is_grpc =
+            content_type.is_some_and(|content_type| content_type.starts_with(b"application/grpc"));
+        if !is_grpc || matches!(self.protocols, Protocols::Http | Protocols::Metrics) {
+            let http_endpoints = self.http_endpoints.clone();
+            let protocols = self.protocols;
+            return Box::pin(async move {
+                Ok(http_endpoints.serve(request, protocols).await.map(Reply::Other))
+            });
         }
-        if self.pages.services().handle.core.options.tells_authorities {
+        if self.http_endpoints.services().handle.core.options.tells_authorities {
             log_authority(request.uri());
         }
-        let call = self.meter.begin(request.uri().path());
+        let call = self.grpc_metrics.start(request.uri().path());
         self.count(request.headers(), call.is_unary());
-        if let Err(error) = admit(&self.pages.services().handle, &request) {
-            call.ending().end(0, Err(error.code()));
+        if let Err(error) = admit(&self.http_endpoints.services().handle, &request) {
+            call.into_completion().complete(0, Err(error.code()));
             return Box::pin(std::future::ready(Ok(tonic::Status::from(error)
                 .into_http()
                 .map(Reply::Other))));
         }
-        let Some(frequent) = FastPath::of(&request) else {
-            let answering = self.routes.clone().call(request.map(|body| call.request(body)));
+        let Some(fast_path) = FastPath::for_request(&request) else {
+            let response_future = self.routes.clone().call(request.map(|body| call.request(body)));
             return Box::pin(async move {
-                Ok(call.response(map_message_too_large(answering.await?)).map(Reply::Other))
+                Ok(call.response(map_message_too_large(response_future.await?)).map(Reply::Other))
             });
         };
-        let services = self.pages.services().clone();
-        let mut keys = self.keys.clone();
+        let services = self.http_endpoints.services().clone();
+        let mut kv = self.kv.clone();
         let bytes_max = self.request_bytes_max;
         Box::pin(async move {
-            match frequent.answer(services, request, bytes_max, call).await {
-                Ok(answer) => Ok(answer),
+            match fast_path.serve(services, request, bytes_max, call).await {
+                Ok(response) => Ok(response),
                 Err((request, call)) => {
-                    let answer = keys.call(request.map(|body| call.request(body))).await?;
-                    Ok(call.response(map_message_too_large(answer)).map(Reply::Other))
+                    let response = kv.call(request.map(|body| call.request(body))).await?;
+                    Ok(call.response(map_message_too_large(response)).map(Reply::Other))
                 }
             }
         })
@@ -306,33 +311,33 @@ fn log_authority(uri: &::http::Uri) {
 }
 
 /// Rewrites tonic's oversized-message error to the code and text of grpc-go, which clients expect.
-fn map_message_too_large(answer: Response<Body>) -> Response<Body> {
+fn map_message_too_large(response: Response<Body>) -> Response<Body> {
     let too_large = |status: &tonic::Status| {
         status.code() == Code::OutOfRange && status.message().starts_with(TOO_LARGE)
     };
-    let Some(status) = tonic::Status::from_header_map(answer.headers()).filter(too_large) else {
-        return answer;
+    let Some(status) = tonic::Status::from_header_map(response.headers()).filter(too_large) else {
+        return response;
     };
     let numbers: Vec<&str> = status
         .message()
-        .split(|letter: char| !letter.is_ascii_digit())
+        .split(|character: char| !character.is_ascii_digit())
         .filter(|part| !part.is_empty())
         .collect();
-    let [found, limit] = numbers[..] else { return answer };
+    let [actual, limit] = numbers[..] else { return response };
     tonic::Status::resource_exhausted(format!(
-        "grpc: received message larger than max ({found} vs. {limit})"
+        "grpc: received message larger than max ({actual} vs. {limit})"
     ))
     .into_http()
 }
 
-impl Front {
+impl Router {
     /// Counts a request under its client API version.
     fn count(&self, headers: &::http::HeaderMap, is_unary: bool) {
-        let client = self.client.get_or_init(|| self.meter.clients.of(headers));
-        if client.sends(headers) {
+        let client = self.client.get_or_init(|| self.grpc_metrics.clients.for_headers(headers));
+        if client.matches(headers) {
             client.count(is_unary);
         } else {
-            self.meter.clients.of(headers).count(is_unary);
+            self.grpc_metrics.clients.for_headers(headers).count(is_unary);
         }
     }
 }
@@ -341,7 +346,7 @@ impl Front {
 /// none.
 pub(super) fn admit<B>(handle: &Handle, request: &Request<B>) -> Result<(), Error> {
     let path = request.uri().path();
-    if handle.is_learner() && !FOR_LEARNERS.iter().any(|allowed| path.starts_with(allowed)) {
+    if handle.is_learner() && !LEARNER_PATHS.iter().any(|allowed| path.starts_with(allowed)) {
         return Err(Error::NotSupportedForLearner);
     }
     let wants_leader = request.headers().get(REQUIRE_LEADER).is_some_and(|value| value == "true");

@@ -21,14 +21,14 @@ impl std::fmt::Debug for StatusMetrics {
 }
 
 /// A sample: labels and value.
-type Labelled<const N: usize> = ([(&'static str, String); N], i64);
+type Sample<const N: usize> = ([(&'static str, String); N], i64);
 
 /// Encodes a labelled gauge, omitting it if it has no samples.
 fn family<const N: usize>(
     encoder: &mut DescriptorEncoder<'_>,
     name: &str,
     help: &str,
-    values: impl IntoIterator<Item = Labelled<N>>,
+    values: impl IntoIterator<Item = Sample<N>>,
 ) -> Result<(), Error> {
     let mut values = values.into_iter().peekable();
     if values.peek().is_none() {
@@ -94,7 +94,8 @@ impl Collector for StatusMetrics {
         }
         // As in etcd, omit the patch version, which does not affect the API.
         let cluster = core.state.cluster_version().version;
-        let cluster = cluster.rsplit_once('.').map_or("", |(line, _)| line).to_owned();
+        let cluster =
+            cluster.rsplit_once('.').map_or("", |(major_minor, _)| major_minor).to_owned();
         for (name, help, label, value) in [
             (
                 "etcd_server_version",
@@ -118,8 +119,8 @@ impl Collector for StatusMetrics {
         ] {
             family(&mut encoder, name, help, [([(label, value)], 1)])?;
         }
-        let stage = |(name, stage, is_done): (&str, &str, bool)| {
-            ([("name", name.to_owned()), ("stage", stage.to_owned())], i64::from(is_done))
+        let stage = |(name, stage, is_enabled): (&str, &str, bool)| {
+            ([("name", name.to_owned()), ("stage", stage.to_owned())], i64::from(is_enabled))
         };
         let features = features(&core.options).map(stage);
         family(
@@ -147,10 +148,10 @@ impl StatusMetrics {
     /// Encodes the gauges of known and reachable peers.
     fn peers(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
         let core = &self.0.core;
-        let peer = |(remote, is_so): (u64, bool)| {
+        let peer = |(remote, value): (u64, bool)| {
             (
                 [("Local", format!("{:x}", core.member_id)), ("Remote", format!("{remote:x}"))],
-                i64::from(is_so),
+                i64::from(value),
             )
         };
         let mut known: BTreeMap<u64, bool> =
@@ -162,12 +163,12 @@ impl StatusMetrics {
             "Current (1) and removed (0) members",
             known.into_iter().map(peer),
         )?;
-        let there = membership::peer_reachability(core).into_iter().map(peer);
+        let reachable = membership::peer_reachability(core).into_iter().map(peer);
         family(
             encoder,
             "etcd_network_active_peers",
             "Whether a peer is reachable; a follower reports only its leader",
-            there,
+            reachable,
         )
     }
 }

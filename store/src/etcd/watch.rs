@@ -27,13 +27,13 @@ use tonic::{Code, Request, Status, Streaming};
 
 use super::progress::Progress;
 use super::reply;
-use super::watch_response::{EncodedEvents, Gone, Outgoing};
+use super::watch_response::{Disconnected, EncodedEvents, Outgoing};
 use super::{Credentials, Services};
 use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::kv::Kv;
 use crate::limits::{WATCH_QUEUE_MAX, WATCHES_PER_STREAM_MAX};
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 use crate::service::Handle;
 use crate::watch::parking::Parked;
 use crate::watch::{History, Position};
@@ -41,10 +41,10 @@ use crate::watch::{History, Position};
 /// A stream that requires a leader ends after this many election timeouts without one.
 const ELECTIONS_WITHOUT_LEADER: u32 = 3;
 /// The watch ID of responses that are not addressed to a single watch.
-const ALL: i64 = -1;
+const BROADCAST_WATCH_ID: i64 = -1;
 /// Default and minimum interval between progress notifications, as in etcd.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10 * 60);
-const NOTE_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(super) struct WatchServer {
@@ -88,24 +88,24 @@ impl WatchServer {
         let requests = Streaming::new_request(decoder, body, None, Some(self.bytes_max));
         let request =
             Request::from_parts(MetadataMap::from_headers(head.headers), head.extensions, ());
-        let leader = Leader::of(&request, &self.services.handle);
+        let leader = LeaderMonitor::from_request(&request, &self.services.handle);
         let services = self.services.clone();
-        let shown = Credentials::of(&request);
+        let credentials = Credentials::from_request(&request);
         let handle = services.handle.clone();
         let (chunks, receiver) = mpsc::channel(WATCH_QUEUE_MAX);
         let outgoing = Outgoing::new(chunks, self.bytes_max, handle.request_metrics().clone());
-        let counted = Counted::new(&handle.request_metrics().watch_streams);
+        let gauge_guard = GaugeGuard::new(&handle.request_metrics().watch_streams);
         let session = Session {
             services,
-            shown,
+            credentials,
             parked: Parked::new(handle.core.state.parking.clone()),
             handle,
-            _counted: counted,
+            _gauge_guard: gauge_guard,
             outgoing,
             watches: BTreeMap::new(),
             progress: Progress::default(),
-            next: 0,
-            note: None,
+            next_id: 0,
+            progress_due: None,
         };
         tokio::spawn(session.run(requests, leader));
         Ok(reply::Stream::response(receiver))
@@ -113,19 +113,19 @@ impl WatchServer {
 }
 
 /// Detects leader loss for streams that require a leader.
-pub(super) struct Leader {
+pub(super) struct LeaderMonitor {
     required: bool,
-    known: tokio::sync::watch::Receiver<crate::kv::Leadership>,
+    leadership: tokio::sync::watch::Receiver<crate::kv::Leadership>,
     timeout: Duration,
 }
 
-impl Leader {
+impl LeaderMonitor {
     /// Reads the `hasleader` metadata of a request.
-    pub(super) fn of<T>(request: &Request<T>, handle: &Handle) -> Self {
+    pub(super) fn from_request<T>(request: &Request<T>, handle: &Handle) -> Self {
         let required = request.metadata().get("hasleader").is_some_and(|value| value == "true");
         Self {
             required,
-            known: handle.leadership(),
+            leadership: handle.leadership(),
             timeout: handle.core.options.election.1 * ELECTIONS_WITHOUT_LEADER,
         }
     }
@@ -133,17 +133,20 @@ impl Leader {
     /// Completes once there has been no leader for too long. Never completes if the stream does not
     /// require a leader.
     pub(super) async fn lost(&self) -> Error {
-        let mut known = self.known.clone();
+        let mut leadership = self.leadership.clone();
         loop {
-            let gone =
-                self.required && known.wait_for(|known| known.leader_id.is_none()).await.is_ok();
-            if !gone {
+            let has_no_leader = self.required
+                && leadership.wait_for(|leadership| leadership.leader_id.is_none()).await.is_ok();
+            if !has_no_leader {
                 // A stream that does not require a leader lasts until the member stops.
                 std::future::pending::<()>().await;
             }
-            if tokio::time::timeout(self.timeout, known.wait_for(|known| known.leader_id.is_some()))
-                .await
-                .is_err()
+            if tokio::time::timeout(
+                self.timeout,
+                leadership.wait_for(|leadership| leadership.leader_id.is_some()),
+            )
+            .await
+            .is_err()
             {
                 return Error::NoLeader;
             }
@@ -151,17 +154,20 @@ impl Leader {
     }
 }
 
-/// Waits until the store reaches `wanted` and returns the current revision.
-async fn at_least(revision: &mut tokio::sync::watch::Receiver<i64>, wanted: i64) -> Option<i64> {
-    revision.wait_for(|current| *current >= wanted).await.ok().map(|current| *current)
+/// Waits until the store reaches `target` and returns the current revision.
+async fn wait_for_revision(
+    revision: &mut tokio::sync::watch::Receiver<i64>,
+    target: i64,
+) -> Option<i64> {
+    revision.wait_for(|current| *current >= target).await.ok().map(|current| *current)
 }
 
 /// The state of one watch on a stream.
-struct Watching {
+struct WatchState {
     position: Position,
-    _counted: Counted,
+    _gauge_guard: GaugeGuard,
     /// Guard that counts the watch in either the synced-watches gauge or the slow-watches gauge.
-    _pace: Counted,
+    _sync_guard: GaugeGuard,
     /// Whether the client requested periodic progress notifications.
     notify: bool,
     /// Whether the client allows large responses to be fragmented.
@@ -173,40 +179,40 @@ struct Watching {
 struct Session {
     services: Services,
     /// The client's credentials, verified for each new watch because the token may have expired.
-    shown: Credentials,
+    credentials: Credentials,
     handle: Handle,
-    _counted: Counted,
+    _gauge_guard: GaugeGuard,
     outgoing: Outgoing,
     /// Active watches, which read every revision.
-    watches: BTreeMap<i64, Watching>,
+    watches: BTreeMap<i64, WatchState>,
     /// Idle watches, which are woken only when one of their keys changes.
-    parked: Parked<Watching>,
+    parked: Parked<WatchState>,
     progress: Progress,
-    next: i64,
+    next_id: i64,
     /// The earliest time at which a periodic progress notification may be due. Clients treat these
     /// as heartbeats, so they are sent even without writes.
-    note: Option<Instant>,
+    progress_due: Option<Instant>,
 }
 
 impl Session {
-    async fn run(mut self, mut requests: Streaming<pb::WatchRequest>, leader: Leader) {
+    async fn run(mut self, mut requests: Streaming<pb::WatchRequest>, leader: LeaderMonitor) {
         let mut revision = self.handle.core.state.revision();
         let mut lost = std::pin::pin!(leader.lost());
-        let mut may_ask = true;
+        let mut is_receiving = true;
         loop {
             let next = self.watches.values().map(|watch| watch.position.next).min();
-            let note = self.note;
-            let received = tokio::select! {
-                request = requests.message(), if may_ask => match request {
-                    Ok(Some(request)) => self.answer(request).await,
+            let progress_due = self.progress_due;
+            let result = tokio::select! {
+                request = requests.message(), if is_receiving => match request {
+                    Ok(Some(request)) => self.handle_request(request).await,
                     // After a half-close, keep sending events until the client disconnects.
                     Ok(None) => {
-                        may_ask = false;
+                        is_receiving = false;
                         Ok(())
                     }
                     Err(error) => {
                         if error.code() != Code::Cancelled {
-                            self.handle.request_metrics().failed("watch");
+                            self.handle.request_metrics().record_stream_failure("watch");
                         }
                         return self.outgoing.fail(error).await;
                     }
@@ -215,28 +221,28 @@ impl Session {
                 error = &mut lost => return self.outgoing.fail(error.into()).await,
                 () = self.parked.wait_for_wakeup() => {
                     let current = self.unpark();
-                    self.feed(current).await
+                    self.send_events(current).await
                 }
-                current = at_least(&mut revision, next.unwrap_or_default()), if next.is_some() => match current {
-                    Some(current) => self.feed(current).await,
+                current = wait_for_revision(&mut revision, next.unwrap_or_default()), if next.is_some() => match current {
+                    Some(current) => self.send_events(current).await,
                     // The member has stopped.
                     None => return,
                 },
-                () = tokio::time::sleep_until(note.unwrap_or_else(Instant::now)), if note.is_some() => self.notify().await,
+                () = tokio::time::sleep_until(progress_due.unwrap_or_else(Instant::now)), if progress_due.is_some() => self.notify().await,
             };
-            if received.is_err() || self.outgoing.send().await.is_err() {
+            if result.is_err() || self.outgoing.send().await.is_err() {
                 return;
             }
         }
     }
 
-    async fn answer(&mut self, request: pb::WatchRequest) -> Result<(), Gone> {
+    async fn handle_request(&mut self, request: pb::WatchRequest) -> Result<(), Disconnected> {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
             Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await,
             Some(RequestUnion::ProgressRequest(_)) => {
-                self.progress.ask(self.handle.revision());
-                self.tell_progress().await
+                self.progress.request(self.handle.revision());
+                self.send_progress().await
             }
             None => Ok(()),
         }
@@ -250,47 +256,47 @@ impl Session {
         }
     }
 
-    async fn create(&mut self, mut create: pb::WatchCreateRequest) -> Result<(), Gone> {
+    async fn create(&mut self, mut create: pb::WatchCreateRequest) -> Result<(), Disconnected> {
         let current = self.handle.revision();
-        if let Some(reason) = self.refusal(&create).await {
-            let refused = self.response(ALL, current);
-            let refused = pb::WatchResponse {
+        if let Some(reason) = self.rejection_reason(&create).await {
+            let rejection = self.response(BROADCAST_WATCH_ID, current);
+            let rejection = pb::WatchResponse {
                 created: true,
                 canceled: true,
                 cancel_reason: reason,
-                ..refused
+                ..rejection
             };
-            return self.outgoing.push_response(&refused).await;
+            return self.outgoing.push_response(&rejection).await;
         }
         let id = match create.watch_id {
-            0 => self.free_id(),
+            0 => self.allocate_id(),
             requested => requested,
         };
         if create.start_revision == 0 {
             create.start_revision = current + 1;
         }
         let position = Position::new(&create, current);
-        self.progress.begin(id, position.next - 1);
+        self.progress.register(id, position.next - 1);
         let notify = create.progress_notify;
         let fragment = create.fragment;
-        let counted = Counted::new(&self.handle.request_metrics().watches);
-        let pace = if position.is_live() {
-            &self.outgoing.following
+        let gauge_guard = GaugeGuard::new(&self.handle.request_metrics().watches);
+        let sync_guard = if position.is_live() {
+            &self.outgoing.synced_watches
         } else {
             &self.handle.request_metrics().slow_watches
         };
-        let pace = Counted::new(pace);
+        let sync_guard = GaugeGuard::new(sync_guard);
         let last_sent_at = Instant::now();
         if notify {
-            let due = last_sent_at + self.note_interval();
-            self.note.get_or_insert(due);
+            let due = last_sent_at + self.progress_interval();
+            self.progress_due.get_or_insert(due);
         }
         self.park(
             id,
-            Watching {
+            WatchState {
                 position,
-                _counted: counted,
-                _pace: pace,
+                _gauge_guard: gauge_guard,
+                _sync_guard: sync_guard,
                 notify,
                 fragment,
                 last_sent: last_sent_at,
@@ -301,13 +307,17 @@ impl Session {
     }
 
     /// The reason to reject a create request, if any.
-    async fn refusal(&self, create: &pb::WatchCreateRequest) -> Option<String> {
+    async fn rejection_reason(&self, create: &pb::WatchCreateRequest) -> Option<String> {
         let (key, range_end) = crate::watch::watched_range(create);
         if create.start_revision < 0 {
             return Some(Error::Compacted.to_string());
         }
-        let permitted =
-            async { self.services.of_shown(&self.shown).await?.may_read(&key, &range_end) };
+        let permitted = async {
+            self.services
+                .handle_for_credentials(&self.credentials)
+                .await?
+                .may_read(&key, &range_end)
+        };
         if let Err(error) = permitted.await {
             // Go's format for a gRPC error.
             return Some(format!("rpc error: code = {:?} desc = {error}", error.code()));
@@ -328,7 +338,7 @@ impl Session {
     }
 
     /// Parks a watch if it has no pending events; otherwise keeps it active.
-    fn park(&mut self, id: i64, watch: Watching) {
+    fn park(&mut self, id: i64, watch: WatchState) {
         if let Err(watch) = watch.position.clone().park(
             self.handle.core.state.as_ref(),
             &mut self.parked,
@@ -345,33 +355,33 @@ impl Session {
         let current = self.handle.revision();
         for (id, mut watch, revision) in self.parked.take_woken() {
             watch.position.wake_at(revision);
-            self.progress.reach(id, watch.position.next - 1);
+            self.progress.advance(id, watch.position.next - 1);
             self.watches.insert(id, watch);
         }
         current
     }
 
-    fn free_id(&mut self) -> i64 {
-        while self.has(self.next) {
-            self.next += 1;
+    fn allocate_id(&mut self) -> i64 {
+        while self.has(self.next_id) {
+            self.next_id += 1;
         }
-        let id = self.next;
-        self.next += 1;
+        let id = self.next_id;
+        self.next_id += 1;
         id
     }
 
-    async fn cancel(&mut self, id: i64) -> Result<(), Gone> {
+    async fn cancel(&mut self, id: i64) -> Result<(), Disconnected> {
         if self.watches.remove(&id).or_else(|| self.parked.remove(id)).is_none() {
             return Ok(());
         }
-        self.progress.end(id);
+        self.progress.unregister(id);
         let ended = self.response(id, self.handle.revision());
         self.outgoing.push_response(&pb::WatchResponse { canceled: true, ..ended }).await?;
-        self.tell_progress().await
+        self.send_progress().await
     }
 
     /// Sends each active watch at most one batch of its events up to `current`.
-    async fn feed(&mut self, current: i64) -> Result<(), Gone> {
+    async fn send_events(&mut self, current: i64) -> Result<(), Disconnected> {
         let state = self.handle.core.state.clone();
         // The previous watch's starting position and events, reused if the next watch has the same
         // position.
@@ -388,12 +398,12 @@ impl Session {
                     let read = EncodedEvents::read(before.clone(), state.as_ref(), current).await;
                     match read {
                         Ok(read) => &mut cached.insert((before, read)).1,
-                        Err(lost) => {
+                        Err(error) => {
                             self.outgoing
                                 .push_response(&crate::watch::cancel_response(
                                     state.as_ref(),
                                     *id,
-                                    lost,
+                                    error,
                                     current,
                                 ))
                                 .await?;
@@ -404,7 +414,7 @@ impl Session {
                 }
             };
             if cached.position.is_live() && !watch.position.is_live() {
-                watch._pace = Counted::new(&self.outgoing.following);
+                watch._sync_guard = GaugeGuard::new(&self.outgoing.synced_watches);
             }
             watch.position.clone_from(&cached.position);
             let revision = watch.position.next - 1;
@@ -419,54 +429,56 @@ impl Session {
                 fail_points::evaluate_async(FailPoint::BeforeWatchResponse).await;
                 self.outgoing.push_events(head, cached, watch.fragment).await?;
                 self.handle.request_metrics().events.inc_by(cached.count() as u64);
-                self.progress.tell(*id, revision);
+                self.progress.record_sent(*id, revision);
                 watch.last_sent = Instant::now();
             }
-            self.progress.reach(*id, revision);
+            self.progress.advance(*id, revision);
         }
         for id in ended {
             self.watches.remove(&id);
-            self.progress.end(id);
+            self.progress.unregister(id);
         }
         for id in idle {
             if let Some(watch) = self.watches.remove(&id) {
                 self.park(id, watch);
             }
         }
-        self.tell_progress().await
+        self.send_progress().await
     }
 
     /// Responds to a pending progress request once all watches have caught up.
-    async fn tell_progress(&mut self) -> Result<(), Gone> {
-        if !self.progress.is_asked() {
+    async fn send_progress(&mut self) -> Result<(), Disconnected> {
+        if !self.progress.is_requested() {
             return Ok(());
         }
         let current = self.unpark();
-        self.parked.iter_mut().for_each(|(id, _)| self.progress.reach(*id, current));
-        match self.progress.answer(current) {
-            Some(revision) => self.outgoing.push_response(&self.response(ALL, revision)).await,
+        self.parked.iter_mut().for_each(|(id, _)| self.progress.advance(*id, current));
+        match self.progress.take_reportable(current) {
+            Some(revision) => {
+                self.outgoing.push_response(&self.response(BROADCAST_WATCH_ID, revision)).await
+            }
             None => Ok(()),
         }
     }
 
     /// How long a watch must be idle before it gets a progress notification.
-    fn note_interval(&self) -> Duration {
-        let given = self.handle.core.options.watch_progress_interval;
-        if given.is_zero() { PROGRESS_INTERVAL } else { given.max(NOTE_INTERVAL_MIN) }
+    fn progress_interval(&self) -> Duration {
+        let configured = self.handle.core.options.watch_progress_interval;
+        if configured.is_zero() { PROGRESS_INTERVAL } else { configured.max(PROGRESS_INTERVAL_MIN) }
     }
 
     /// Sends progress notifications to the idle watches that requested them.
-    async fn notify(&mut self) -> Result<(), Gone> {
+    async fn notify(&mut self) -> Result<(), Disconnected> {
         let now = Instant::now();
-        let interval = self.note_interval();
+        let interval = self.progress_interval();
         let current = self.unpark();
-        let reading = self
+        let active = self
             .watches
             .iter_mut()
             .map(|(id, watch)| (*id, current.min(watch.position.next - 1), watch));
-        let all = reading.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
+        let all = active.chain(self.parked.iter_mut().map(|(id, watch)| (*id, current, watch)));
         let mut due = Vec::new();
-        let mut note = None;
+        let mut progress_due = None;
         for (id, revision, watch) in all.filter(|(_, _, watch)| watch.notify) {
             if watch.last_sent + interval <= now {
                 watch.last_sent = now;
@@ -476,12 +488,12 @@ impl Session {
                     (revision > 0 && revision >= watch.position.next - 1).then_some((id, revision)),
                 );
             }
-            note = note.into_iter().chain([watch.last_sent + interval]).min();
+            progress_due = progress_due.into_iter().chain([watch.last_sent + interval]).min();
         }
-        self.note = note;
+        self.progress_due = progress_due;
         for (id, revision) in due {
             self.outgoing.push_response(&self.response(id, revision)).await?;
-            self.progress.tell(id, revision);
+            self.progress.record_sent(id, revision);
         }
         Ok(())
     }

@@ -13,14 +13,14 @@ use tonic::Status;
 use super::reply::put_message;
 use crate::buffer_pool;
 use crate::limits::WATCH_CHUNK_BYTES;
-use crate::metrics::requests::{Counted, Served};
+use crate::metrics::requests::{GaugeGuard, RequestMetrics};
 use crate::watch::{History, Position, WatchError};
 
 /// Field number of `WatchResponse.events`, the message's last field.
 const EVENTS: u32 = 11;
 
 /// The client has disconnected.
-pub(super) struct Gone;
+pub(super) struct Disconnected;
 
 /// Events encoded as the `events` field of a response.
 pub(super) struct EncodedEvents {
@@ -58,17 +58,17 @@ impl EncodedEvents {
 
     /// Splits the events into fragments of at most `bytes_max` bytes. A larger event gets a
     /// fragment of its own.
-    fn parts(&self, bytes_max: usize) -> impl Iterator<Item = &[u8]> {
-        let mut begin = 0;
+    fn fragments(&self, bytes_max: usize) -> impl Iterator<Item = &[u8]> {
+        let mut start = 0;
         let mut ends = self.ends.iter().copied().peekable();
         std::iter::from_fn(move || {
             let mut end = ends.next()?;
-            while let Some(next) = ends.next_if(|next| next - begin <= bytes_max) {
+            while let Some(next) = ends.next_if(|next| next - start <= bytes_max) {
                 end = next;
             }
-            let part = &self.bytes[begin..end];
-            begin = end;
-            Some(part)
+            let bytes = &self.bytes[start..end];
+            start = end;
+            Some(bytes)
         })
     }
 }
@@ -78,28 +78,28 @@ pub(super) struct Outgoing {
     chunks: mpsc::Sender<Result<Bytes, Status>>,
     /// Exclusive size limit of a fragment, unless a single event is larger.
     fragment_bytes: usize,
-    gathered: Vec<u8>,
-    /// Number of events in `gathered`.
+    buffer: Vec<u8>,
+    /// Number of events in `buffer`.
     events: i64,
     /// Number of the stream's synced watches. They count as slow while the client applies
     /// backpressure.
-    pub(super) following: Gauge,
-    served: Served,
+    pub(super) synced_watches: Gauge,
+    metrics: RequestMetrics,
 }
 
 impl Outgoing {
     pub(super) fn new(
         chunks: mpsc::Sender<Result<Bytes, Status>>,
         fragment_bytes: usize,
-        served: Served,
+        metrics: RequestMetrics,
     ) -> Self {
         Self {
             chunks,
             fragment_bytes,
-            gathered: Vec::new(),
+            buffer: Vec::new(),
             events: 0,
-            following: Gauge::default(),
-            served,
+            synced_watches: Gauge::default(),
+            metrics,
         }
     }
 
@@ -114,7 +114,10 @@ impl Outgoing {
     }
 
     /// Queues a response without events.
-    pub(super) async fn push_response(&mut self, response: &pb::WatchResponse) -> Result<(), Gone> {
+    pub(super) async fn push_response(
+        &mut self,
+        response: &pb::WatchResponse,
+    ) -> Result<(), Disconnected> {
         self.put(response, &[]).await
     }
 
@@ -122,40 +125,48 @@ impl Outgoing {
     pub(super) async fn push_events(
         &mut self,
         head: pb::WatchResponse,
-        received: &EncodedEvents,
+        events: &EncodedEvents,
         fragment: bool,
-    ) -> Result<(), Gone> {
-        self.events += i64::try_from(received.count()).unwrap_or(i64::MAX);
-        let around = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
-        let bytes_max =
-            if fragment { self.fragment_bytes.saturating_sub(around() + 1) } else { usize::MAX };
-        let mut parts = received.parts(bytes_max).peekable();
-        while let Some(part) = parts.next() {
-            let fragment = parts.peek().is_some();
-            self.put(&pb::WatchResponse { fragment, ..head.clone() }, part).await?;
+    ) -> Result<(), Disconnected> {
+        self.events += i64::try_from(events.count()).unwrap_or(i64::MAX);
+        let envelope_bytes = || pb::WatchResponse { fragment: true, ..head.clone() }.encoded_len();
+        let bytes_max = if fragment {
+            self.fragment_bytes.saturating_sub(envelope_bytes() + 1)
+        } else {
+            usize::MAX
+        };
+        let mut fragments = events.fragments(bytes_max).peekable();
+        while let Some(bytes) = fragments.next() {
+            let fragment = fragments.peek().is_some();
+            self.put(&pb::WatchResponse { fragment, ..head.clone() }, bytes).await?;
         }
         Ok(())
     }
 
-    async fn put(&mut self, response: &pb::WatchResponse, events: &[u8]) -> Result<(), Gone> {
-        put_message(response, events, &mut self.gathered);
-        if self.gathered.len() >= WATCH_CHUNK_BYTES { self.send().await } else { Ok(()) }
+    async fn put(
+        &mut self,
+        response: &pb::WatchResponse,
+        events: &[u8],
+    ) -> Result<(), Disconnected> {
+        put_message(response, events, &mut self.buffer);
+        if self.buffer.len() >= WATCH_CHUNK_BYTES { self.send().await } else { Ok(()) }
     }
 
     /// Sends the buffered messages, waiting for channel capacity if necessary.
-    pub(super) async fn send(&mut self) -> Result<(), Gone> {
-        if self.gathered.is_empty() {
+    pub(super) async fn send(&mut self) -> Result<(), Disconnected> {
+        if self.buffer.is_empty() {
             return Ok(());
         }
-        let chunk = buffer_pool::into_bytes(std::mem::take(&mut self.gathered));
+        let chunk = buffer_pool::into_bytes(std::mem::take(&mut self.buffer));
         let events = std::mem::take(&mut self.events);
         match self.chunks.try_send(Ok(chunk)) {
             Ok(()) => Ok(()),
-            Err(TrySendError::Closed(_)) => Err(Gone),
+            Err(TrySendError::Closed(_)) => Err(Disconnected),
             Err(TrySendError::Full(chunk)) => {
-                let _slow = Counted::many(&self.served.slow_watches, self.following.get());
-                let _pending = Counted::many(&self.served.pending_events, events);
-                self.chunks.send(chunk).await.map_err(|_| Gone)
+                let _slow =
+                    GaugeGuard::with_count(&self.metrics.slow_watches, self.synced_watches.get());
+                let _pending = GaugeGuard::with_count(&self.metrics.pending_events, events);
+                self.chunks.send(chunk).await.map_err(|_| Disconnected)
             }
         }
     }

@@ -76,12 +76,12 @@ impl Shared {
         &self,
         operation: impl FnOnce(&mut Model) -> Result<T, Error>,
     ) -> Result<(T, pb::ResponseHeader), Error> {
-        let (answer, revision) = {
+        let (result, revision) = {
             let mut state = self.state.lock();
             (operation(&mut state.model), state.model.revision())
         };
         self.revision.send_if_modified(|current| std::mem::replace(current, revision) != revision);
-        Ok((answer?, header(revision)))
+        Ok((result?, header(revision)))
     }
 
     fn renew(&self, id: i64, ttl: i64) {
@@ -129,9 +129,9 @@ impl History for Shared {
         is_live: bool,
     ) -> Result<Batch, WatchError> {
         let state = self.state.lock();
-        let way = ResumeMode::new(from, is_live, || state.model.compacted())?;
+        let mode = ResumeMode::new(from, is_live, || state.model.compacted())?;
         let batch = Batch { events: state.model.events(range, from, to), next: to + 1 };
-        Ok(way.filter_cached(batch, || state.model.compacted()))
+        Ok(mode.filter_cached(batch, || state.model.compacted()))
     }
 
     fn header(&self, revision: i64) -> pb::ResponseHeader {
@@ -229,12 +229,12 @@ impl Kv for MemoryStore {
             });
         };
         let deadline = self.shared.state.lock().deadlines.get(&request.id).copied();
-        let left = deadline
+        let remaining = deadline
             .map_or(Duration::ZERO, |deadline| deadline.saturating_duration_since(Instant::now()));
         Ok(pb::LeaseTimeToLiveResponse {
             header: Some(header),
             id: request.id,
-            ttl: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
+            ttl: i64::try_from(remaining.as_secs()).unwrap_or(i64::MAX),
             granted_ttl: lease.ttl,
             keys: if request.keys { lease.keys.into_iter().collect() } else { vec![] },
         })

@@ -77,12 +77,12 @@ impl Model {
     /// The events in a key range between two revisions, inclusive.
     #[must_use]
     pub fn events(&self, range: &KeyRange, from: i64, to: i64) -> Vec<Event> {
-        let wanted = |event: &&Event| {
+        let is_selected = |event: &&Event| {
             event.kv.as_ref().is_some_and(|kv| {
                 kv.mod_revision >= from && kv.mod_revision <= to && range.contains(&kv.key)
             })
         };
-        self.events.iter().filter(wanted).cloned().collect()
+        self.events.iter().filter(is_selected).cloned().collect()
     }
 
     /// Reads keys.
@@ -111,11 +111,11 @@ impl Model {
     /// Executes a transaction. All comparisons, including nested ones, use the state before the
     /// transaction.
     pub fn txn(&mut self, request: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        let path = self.path(request);
+        let path = self.branch_path(request);
         self.check_path(request, &mut path.iter())?;
-        let mut writer = Writer { begin: self.revision, changed: false };
-        let response = self.run(request, &mut path.iter(), &mut writer)?;
-        self.revision = writer.revision();
+        let mut txn_revision = TxnRevision { base_revision: self.revision, changed: false };
+        let response = self.run(request, &mut path.iter(), &mut txn_revision)?;
+        self.revision = txn_revision.revision();
         Ok(response)
     }
 
@@ -157,14 +157,14 @@ impl Model {
 
     /// The live keys in a key range at a revision.
     fn live(&self, range: &KeyRange, revision: i64) -> Vec<KeyValue> {
-        let at = |versions: &Vec<KeyValue>| {
+        let version_at = |versions: &Vec<KeyValue>| {
             let newest = versions.iter().rev().find(|kv| kv.mod_revision <= revision)?;
             (newest.version > 0).then(|| newest.clone())
         };
         self.keys
             .iter()
             .filter(|(key, _)| range.contains(key))
-            .filter_map(|(_, versions)| at(versions))
+            .filter_map(|(_, versions)| version_at(versions))
             .collect()
     }
 
@@ -173,19 +173,19 @@ impl Model {
         request: &pb::RangeRequest,
         current: i64,
     ) -> Result<pb::RangeResponse, Error> {
-        let revision = self.readable(request.revision, current)?;
-        let found = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
-        let count = i64::try_from(found.len()).unwrap_or(i64::MAX);
-        let found = if request.count_only { vec![] } else { found };
-        Ok(select::finish(request, found, count))
+        let revision = self.resolve_revision(request.revision, current)?;
+        let kvs = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
+        let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
+        let kvs = if request.count_only { vec![] } else { kvs };
+        Ok(select::finish(request, kvs, count))
     }
 
-    fn readable(&self, wanted: i64, current: i64) -> Result<i64, Error> {
-        match wanted {
-            wanted if wanted > current => Err(Error::FutureRevision),
-            wanted if wanted <= 0 => Ok(current),
-            wanted if wanted < self.compacted => Err(Error::Compacted),
-            wanted => Ok(wanted),
+    fn resolve_revision(&self, requested: i64, current: i64) -> Result<i64, Error> {
+        match requested {
+            requested if requested > current => Err(Error::FutureRevision),
+            requested if requested <= 0 => Ok(current),
+            requested if requested < self.compacted => Err(Error::Compacted),
+            requested => Ok(requested),
         }
     }
 
@@ -226,7 +226,11 @@ impl Model {
             lease.keys.insert(kv.key.clone());
         }
         self.keys.entry(kv.key.clone()).or_default().push(kv.clone());
-        self.note(Event { r#type: EventType::Put as i32, kv: Some(kv), prev_kv: previous.clone() });
+        self.record_event(Event {
+            r#type: EventType::Put as i32,
+            kv: Some(kv),
+            prev_kv: previous.clone(),
+        });
         pb::PutResponse { header: None, prev_kv: previous.filter(|_| request.prev_kv) }
     }
 
@@ -235,34 +239,34 @@ impl Model {
         request: &pb::DeleteRangeRequest,
         revision: i64,
     ) -> pb::DeleteRangeResponse {
-        let found = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
-        for previous in &found {
+        let kvs = self.live(&KeyRange::new(&request.key, &request.range_end), revision);
+        for previous in &kvs {
             self.detach(previous);
-            let gone = KeyValue {
+            let tombstone = KeyValue {
                 key: previous.key.clone(),
                 mod_revision: revision,
                 ..Default::default()
             };
-            self.keys.entry(gone.key.clone()).or_default().push(gone.clone());
-            self.note(Event {
+            self.keys.entry(tombstone.key.clone()).or_default().push(tombstone.clone());
+            self.record_event(Event {
                 r#type: EventType::Delete as i32,
-                kv: Some(gone),
+                kv: Some(tombstone),
                 prev_kv: Some(previous.clone()),
             });
         }
-        let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
-        let prev_kvs = if request.prev_kv { found } else { vec![] };
+        let deleted = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
+        let prev_kvs = if request.prev_kv { kvs } else { vec![] };
         pb::DeleteRangeResponse { header: None, deleted, prev_kvs }
     }
 
     /// Records an event. If a key changes several times in one revision, only the last change is
     /// kept, at the position of the first change.
-    fn note(&mut self, event: Event) {
+    fn record_event(&mut self, event: Event) {
         let revision = |event: &Event| event.kv.as_ref().map(|kv| kv.mod_revision);
         let key = |event: &Event| event.kv.as_ref().map(|kv| kv.key.clone());
-        let mut of_revision =
+        let mut revision_events =
             self.events.iter_mut().rev().take_while(|first| revision(first) == revision(&event));
-        match of_revision.find(|first| key(first) == key(&event)) {
+        match revision_events.find(|first| key(first) == key(&event)) {
             Some(first) => *first = Event { prev_kv: first.prev_kv.take(), ..event },
             None => self.events.push(event),
         }
@@ -276,7 +280,7 @@ impl Model {
 
     /// Returns the branch (`true` for success) taken by the transaction and each nested
     /// transaction, in execution order.
-    fn path(&self, request: &pb::TxnRequest) -> Vec<bool> {
+    fn branch_path(&self, request: &pb::TxnRequest) -> Vec<bool> {
         let succeeded = request.compare.iter().all(|condition| {
             let range = KeyRange::new(&condition.key, &condition.range_end);
             compare::holds(condition, &self.live(&range, self.revision))
@@ -284,7 +288,7 @@ impl Model {
         let mut path = vec![succeeded];
         for operation in branch(request, succeeded) {
             if let Some(Request::RequestTxn(nested)) = &operation.request {
-                path.extend(self.path(nested));
+                path.extend(self.branch_path(nested));
             }
         }
         path
@@ -299,7 +303,7 @@ impl Model {
         for operation in branch(request, succeeded) {
             match &operation.request {
                 Some(Request::RequestRange(nested)) => {
-                    self.readable(nested.revision, self.revision)?;
+                    self.resolve_revision(nested.revision, self.revision)?;
                 }
                 Some(Request::RequestPut(nested)) => self.check_put(nested)?,
                 Some(Request::RequestTxn(nested)) => self.check_path(nested, path)?,
@@ -313,31 +317,31 @@ impl Model {
         &mut self,
         request: &pb::TxnRequest,
         path: &mut impl Iterator<Item = &'a bool>,
-        writer: &mut Writer,
+        txn_revision: &mut TxnRevision,
     ) -> Result<pb::TxnResponse, Error> {
         let succeeded = path.next().copied().unwrap_or(false);
         let mut responses = Vec::new();
         for operation in branch(request, succeeded) {
             let response = match &operation.request {
                 Some(Request::RequestRange(nested)) => {
-                    let mut response = self.range_at(nested, writer.revision())?;
-                    response.header = writer.header();
+                    let mut response = self.range_at(nested, txn_revision.revision())?;
+                    response.header = txn_revision.header();
                     Response::ResponseRange(response)
                 }
                 Some(Request::RequestPut(nested)) => {
-                    let mut response = self.put_at(nested, writer.begin + 1);
-                    writer.changed = true;
-                    response.header = writer.header();
+                    let mut response = self.put_at(nested, txn_revision.base_revision + 1);
+                    txn_revision.changed = true;
+                    response.header = txn_revision.header();
                     Response::ResponsePut(response)
                 }
                 Some(Request::RequestDeleteRange(nested)) => {
-                    let mut response = self.delete_at(nested, writer.begin + 1);
-                    writer.changed |= response.deleted > 0;
-                    response.header = writer.header();
+                    let mut response = self.delete_at(nested, txn_revision.base_revision + 1);
+                    txn_revision.changed |= response.deleted > 0;
+                    response.header = txn_revision.header();
                     Response::ResponseDeleteRange(response)
                 }
                 Some(Request::RequestTxn(nested)) => {
-                    Response::ResponseTxn(self.run(nested, path, writer)?)
+                    Response::ResponseTxn(self.run(nested, path, txn_revision)?)
                 }
                 None => continue,
             };
@@ -348,14 +352,14 @@ impl Model {
 }
 
 /// Tracks the revision during a transaction.
-struct Writer {
-    begin: i64,
+struct TxnRevision {
+    base_revision: i64,
     changed: bool,
 }
 
-impl Writer {
+impl TxnRevision {
     fn revision(&self) -> i64 {
-        self.begin + i64::from(self.changed)
+        self.base_revision + i64::from(self.changed)
     }
 
     /// Headers inside a transaction contain only the revision.

@@ -7,15 +7,19 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use prometheus_client::metrics::counter::Counter;
 
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::CountingBody as Counted;
+
 /// A body whose bytes are counted.
 #[derive(Debug)]
-pub struct Counted<B> {
+pub struct CountingBody<B> {
     body: B,
     bytes: Counter,
-    messages: Option<(Messages, Counter)>,
+    messages: Option<(MessageFraming, Counter)>,
 }
 
-impl<B> Counted<B> {
+impl<B> CountingBody<B> {
     /// Wraps `body` and adds the size of each data frame to `bytes`.
     #[must_use]
     pub fn new(body: B, bytes: Counter) -> Self {
@@ -25,44 +29,45 @@ impl<B> Counted<B> {
     /// Also counts gRPC messages, if a counter is given.
     #[must_use]
     pub fn with_messages(self, counter: Option<Counter>) -> Self {
-        Self { messages: counter.map(|counter| (Messages::default(), counter)), ..self }
+        Self { messages: counter.map(|counter| (MessageFraming::default(), counter)), ..self }
     }
 }
 
 /// Size of the gRPC frame header: a compression flag and the message length.
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// Tracks gRPC message boundaries across arbitrary chunks.
 #[derive(Debug, Default)]
-struct Messages {
-    head: [u8; HEAD_BYTES],
+struct MessageFraming {
+    header: [u8; HEADER_BYTES],
     /// Number of header bytes received.
-    known: usize,
+    header_bytes: usize,
     /// Remaining bytes of the current message.
-    left: usize,
+    remaining: usize,
 }
 
-impl Messages {
+impl MessageFraming {
     /// Consumes a chunk and returns the number of message headers that it completes.
-    fn begin_in(&mut self, mut chunk: &[u8]) -> u64 {
-        let mut begun = 0;
+    fn count_headers(&mut self, mut chunk: &[u8]) -> u64 {
+        let mut headers = 0;
         loop {
-            let (passed, rest) = chunk.split_at(self.left.min(chunk.len()));
-            self.left -= passed.len();
-            let Some((next, rest)) = rest.split_first() else { return begun };
-            self.head[self.known] = *next;
-            self.known += 1;
+            let (payload, rest) = chunk.split_at(self.remaining.min(chunk.len()));
+            self.remaining -= payload.len();
+            let Some((next, rest)) = rest.split_first() else { return headers };
+            self.header[self.header_bytes] = *next;
+            self.header_bytes += 1;
             chunk = rest;
-            if self.known == HEAD_BYTES {
-                let [_, length @ ..] = self.head;
-                (self.known, self.left) = (0, u32::from_be_bytes(length) as usize);
-                begun += 1;
+            if self.header_bytes == HEADER_BYTES {
+                let [_, length @ ..] = self.header;
+                self.header_bytes = 0;
+                self.remaining = u32::from_be_bytes(length) as usize;
+                headers += 1;
             }
         }
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for CountingBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -77,7 +82,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
             let this = &mut *self;
             this.bytes.inc_by(data.len() as u64);
             if let Some((messages, counter)) = &mut this.messages {
-                counter.inc_by(messages.begin_in(data));
+                counter.inc_by(messages.count_headers(data));
             }
         }
         polled
@@ -102,9 +107,9 @@ mod tests {
             |length: u8| [&[0, 0, 0, 0, length][..], &vec![7; usize::from(length)]].concat();
         let sent = [message(0), message(3), message(200)].concat();
         for bytes in [1, 2, 7, sent.len()] {
-            let mut messages = Messages::default();
-            let found = sent.chunks(bytes).map(|chunk| messages.begin_in(chunk)).sum::<u64>();
-            assert_eq!(found, 3, "in chunks of {bytes} bytes");
+            let mut messages = MessageFraming::default();
+            let count = sent.chunks(bytes).map(|chunk| messages.count_headers(chunk)).sum::<u64>();
+            assert_eq!(count, 3, "in chunks of {bytes} bytes");
         }
     }
 }

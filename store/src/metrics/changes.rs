@@ -9,9 +9,13 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{ChangeMetrics as Changes, CompactionTimer as Cleaning};
+
 /// Write and compaction metrics. Clones share the same values.
 #[derive(Clone, Debug)]
-pub struct Changes {
+pub struct ChangeMetrics {
     /// Number of keys written.
     pub puts: Counter,
     /// Total bytes of keys and values written.
@@ -19,32 +23,31 @@ pub struct Changes {
     /// Keys deleted.
     pub deletes: Counter,
     /// Versions of keys that compaction has removed.
-    removed: Counter,
+    removed_versions: Counter,
     /// Duration of one compaction batch, in milliseconds.
-    step: Histogram,
+    batch_duration: Histogram,
     /// Duration of a complete physical compaction, in milliseconds.
-    whole: Histogram,
+    total_duration: Histogram,
     /// Unix time of the last compaction, in seconds.
-    last: Gauge,
+    last_compaction: Gauge,
 }
 
-impl Default for Changes {
+impl Default for ChangeMetrics {
     fn default() -> Self {
-        let (puts, put_bytes, deletes, removed, last) = Default::default();
         // etcd's buckets: 1 ms to about 4 s, and 100 ms to about 14 minutes.
         Self {
-            puts,
-            put_bytes,
-            deletes,
-            removed,
-            step: doubling(1.0, 13),
-            whole: doubling(100.0, 14),
-            last,
+            puts: Counter::default(),
+            put_bytes: Gauge::default(),
+            deletes: Counter::default(),
+            removed_versions: Counter::default(),
+            batch_duration: doubling(1.0, 13),
+            total_duration: doubling(100.0, 14),
+            last_compaction: Gauge::default(),
         }
     }
 }
 
-impl Changes {
+impl ChangeMetrics {
     /// Registers the metrics under etcd's names.
     pub fn register(&self, registry: &mut Registry) {
         registry.register("etcd_mvcc_put", "Number of keys written", self.puts.clone());
@@ -58,62 +61,62 @@ impl Changes {
         debugging.register(
             "db_compaction_keys",
             "Number of key versions removed by compaction",
-            self.removed.clone(),
+            self.removed_versions.clone(),
         );
         debugging.register(
             "db_compaction_last",
             "Unix time of the last compaction",
-            self.last.clone(),
+            self.last_compaction.clone(),
         );
-        let step = self.step.clone();
-        let whole = self.whole.clone();
+        let batch_duration = self.batch_duration.clone();
+        let total_duration = self.total_duration.clone();
         debugging.register(
             "db_compaction_pause_duration_milliseconds",
             "Duration of one compaction batch",
-            step,
+            batch_duration,
         );
         debugging.register(
             "db_compaction_total_duration_milliseconds",
             "Duration of a complete compaction",
-            whole,
+            total_duration,
         );
     }
 }
 
 /// Times a physical compaction and its batches.
 #[derive(Debug)]
-pub struct Cleaning<'a> {
-    changes: &'a Changes,
-    begin: Instant,
-    step: Instant,
+pub struct CompactionTimer<'a> {
+    changes: &'a ChangeMetrics,
+    started_at: Instant,
+    batch_started_at: Instant,
 }
 
-impl<'a> Cleaning<'a> {
+impl<'a> CompactionTimer<'a> {
     /// Starts timing the compaction and its first batch.
     #[must_use]
-    pub fn begin(changes: &'a Changes) -> Self {
+    pub fn start(changes: &'a ChangeMetrics) -> Self {
         let now = Instant::now();
-        Self { changes, begin: now, step: now }
+        Self { changes, started_at: now, batch_started_at: now }
     }
 
     /// Records a finished batch and the number of versions that it removed.
-    pub fn removed(&self, versions: usize) {
-        self.changes.removed.inc_by(versions as u64);
-        self.changes.step.observe(milliseconds(self.step.elapsed()));
+    pub fn record_batch(&self, versions: usize) {
+        self.changes.removed_versions.inc_by(versions as u64);
+        self.changes.batch_duration.observe(milliseconds(self.batch_started_at.elapsed()));
     }
 
     /// Starts timing the next batch, after a pause.
-    pub fn go_on(&mut self) {
-        self.step = Instant::now();
+    pub fn start_batch(&mut self) {
+        self.batch_started_at = Instant::now();
     }
 
     /// Records the end of the compaction and returns its duration.
-    pub fn end(self) -> Duration {
-        let taken = self.begin.elapsed();
-        self.changes.whole.observe(milliseconds(taken));
+    pub fn finish(self) -> Duration {
+        let elapsed = self.started_at.elapsed();
+        self.changes.total_duration.observe(milliseconds(elapsed));
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        self.changes.last.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        taken
+        self.changes.last_compaction.set(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+        elapsed
     }
 }
 

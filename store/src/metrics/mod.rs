@@ -18,7 +18,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use self::peers::Peers;
-use self::requests::Served;
+use self::requests::RequestMetrics;
 use self::snapshots::Snapshots;
 
 // Aliases for backward compatibility.
@@ -81,7 +81,7 @@ pub struct Metrics {
     /// TTLs of granted leases.
     pub lease_ttl: Durations,
     /// Client request metrics.
-    pub served: Served,
+    pub served: RequestMetrics,
     /// Peer traffic metrics.
     pub peers: Peers,
     /// Metrics of snapshot transfers between members.
@@ -106,7 +106,7 @@ pub struct Promotions {
 
 impl Promotions {
     /// Records the result of one promotion attempt.
-    pub fn note<T>(&self, result: &Result<T, crate::error::Error>) {
+    pub fn record<T>(&self, result: &Result<T, crate::error::Error>) {
         match result {
             Ok(_) => self.succeeded.inc(),
             Err(error) => self.failed.get_or_create(&[("Reason", error.to_string())]).inc(),
@@ -144,7 +144,7 @@ impl Default for Metrics {
             promotions: Promotions::default(),
             // Buckets from one second to about three months.
             lease_ttl: Durations::doubling(Duration::from_secs(1), 24),
-            served: Served::default(),
+            served: RequestMetrics::default(),
             peers: Peers::default(),
             snapshots: Snapshots::default(),
         }

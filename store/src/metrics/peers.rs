@@ -16,7 +16,7 @@ pub struct Peers {
     received: Family<Label, Counter>,
     failures: Family<Label, Counter>,
     round_trip: Family<Label, Histogram>,
-    lost: Family<[(&'static str, String); 2], Counter>,
+    disconnects: Family<[(&'static str, String); 2], Counter>,
     /// Number of heartbeats sent late, which indicates that this member is overloaded.
     pub late_heartbeats: Counter,
 }
@@ -45,7 +45,7 @@ impl Default for Peers {
             received: Family::default(),
             failures: Family::default(),
             round_trip: histograms(round_trip),
-            lost: Family::default(),
+            disconnects: Family::default(),
             late_heartbeats: Counter::default(),
         }
     }
@@ -54,7 +54,7 @@ impl Default for Peers {
 impl Peers {
     /// Returns the counters of one peer, creating them if necessary.
     #[must_use]
-    pub fn of(&self, member: u64) -> PeerCounters {
+    pub fn counters(&self, member: u64) -> PeerCounters {
         let to = [("To", format!("{member:x}"))];
         let from = [("From", format!("{member:x}"))];
         PeerCounters {
@@ -66,8 +66,8 @@ impl Peers {
     }
 
     /// Records that `member` lost contact with `peer`.
-    pub fn lost(&self, member: u64, peer: u64) {
-        self.lost
+    pub fn record_disconnect(&self, member: u64, peer: u64) {
+        self.disconnects
             .get_or_create(&[("Local", format!("{member:x}")), ("Remote", format!("{peer:x}"))])
             .inc();
     }
@@ -91,7 +91,11 @@ impl Peers {
             "Round-trip time of heartbeats to peers",
             self.round_trip.clone(),
         );
-        network.register("disconnected_peers", "Number of peer disconnections", self.lost.clone());
+        network.register(
+            "disconnected_peers",
+            "Number of peer disconnections",
+            self.disconnects.clone(),
+        );
         let late = self.late_heartbeats.clone();
         registry.register(
             "etcd_server_heartbeat_send_failures",

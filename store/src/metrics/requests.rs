@@ -5,9 +5,13 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{GaugeGuard as Counted, RequestMetrics as Served};
+
 /// Client request metrics. Clones share the same values.
 #[derive(Clone, Debug, Default)]
-pub struct Served {
+pub struct RequestMetrics {
     /// Number of range requests.
     pub ranges: Counter,
     /// Number of transaction requests.
@@ -35,9 +39,9 @@ pub struct Served {
     pub leases_expired: Counter,
 }
 
-impl Served {
+impl RequestMetrics {
     /// Records a receive error on a client stream.
-    pub fn failed(&self, stream: &'static str) {
+    pub fn record_stream_failure(&self, stream: &'static str) {
         self.failures.get_or_create(&[("API", stream), ("Type", "receive")]).inc();
     }
 
@@ -95,24 +99,24 @@ impl Served {
 
 /// A guard that increments a gauge and decrements it on drop.
 #[derive(Debug)]
-pub struct Counted(Gauge, i64);
+pub struct GaugeGuard(Gauge, i64);
 
-impl Counted {
+impl GaugeGuard {
     /// Increments `gauge` by one.
     #[must_use]
     pub fn new(gauge: &Gauge) -> Self {
-        Self::many(gauge, 1)
+        Self::with_count(gauge, 1)
     }
 
     /// Increments `gauge` by `count`.
     #[must_use]
-    pub fn many(gauge: &Gauge, count: i64) -> Self {
+    pub fn with_count(gauge: &Gauge, count: i64) -> Self {
         gauge.inc_by(count);
         Self(gauge.clone(), count)
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec_by(self.1);
     }

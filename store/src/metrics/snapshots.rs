@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use super::requests::Counted;
+use super::requests::GaugeGuard;
 
 type Label = [(&'static str, String); 1];
 
@@ -20,9 +20,9 @@ pub struct Snapshots {
     /// 1 while a snapshot is replacing this member's state.
     pub applying: Gauge,
     /// Time to receive a snapshot and write it to disk.
-    saved: Histogram,
-    /// The part of `saved` spent in fsync.
-    synced: Histogram,
+    save_duration: Histogram,
+    /// The part of `save_duration` spent in fsync.
+    fsync_duration: Histogram,
 }
 
 /// Metrics of either sent or received snapshots.
@@ -31,29 +31,34 @@ struct Direction {
     label: &'static str,
     succeeded: Family<Label, BareCounter>,
     failed: Family<Label, BareCounter>,
-    under_way: Family<Label, Gauge>,
+    in_flight: Family<Label, Gauge>,
     seconds: Family<Label, Histogram>,
 }
 
-fn tenths_to_minute() -> Histogram {
+fn transfer_histogram() -> Histogram {
     doubling(0.1, 10)
 }
 
 impl Direction {
     fn new(label: &'static str) -> Self {
-        let (succeeded, failed, under_way) = Default::default();
-        Self { label, succeeded, failed, under_way, seconds: histograms(tenths_to_minute) }
+        Self {
+            label,
+            succeeded: Family::default(),
+            failed: Family::default(),
+            in_flight: Family::default(),
+            seconds: histograms(transfer_histogram),
+        }
     }
 
-    fn begin(&self, member: u64) -> Transfer {
+    fn start(&self, member: u64) -> Transfer {
         let label = [(self.label, format!("{member:x}"))];
-        let under_way = Counted::new(&self.under_way.get_or_create(&label));
+        let in_flight = GaugeGuard::new(&self.in_flight.get_or_create(&label));
         Transfer {
             direction: self.clone(),
             label,
-            begin: Instant::now(),
-            is_done: false,
-            _under_way: under_way,
+            started_at: Instant::now(),
+            has_succeeded: false,
+            _in_flight: in_flight,
         }
     }
 
@@ -68,7 +73,7 @@ impl Direction {
         network.register(
             "inflights_total",
             "Number of snapshot transfers in progress",
-            self.under_way.clone(),
+            self.in_flight.clone(),
         );
         network.register(
             "total_duration_seconds",
@@ -86,8 +91,8 @@ impl Default for Snapshots {
             sent,
             received,
             applying: Gauge::default(),
-            saved: tenths_to_minute(),
-            synced: doubling(0.001, 14),
+            save_duration: transfer_histogram(),
+            fsync_duration: doubling(0.001, 14),
         }
     }
 }
@@ -96,19 +101,19 @@ impl Snapshots {
     /// Starts tracking a snapshot sent to `member`.
     #[must_use]
     pub fn send(&self, member: u64) -> Transfer {
-        self.sent.begin(member)
+        self.sent.start(member)
     }
 
     /// Starts tracking a snapshot received from `member`.
     #[must_use]
     pub fn receive(&self, member: u64) -> Transfer {
-        self.received.begin(member)
+        self.received.start(member)
     }
 
     /// Records the total time to save a received snapshot, and the part spent in fsync.
-    pub fn saved(&self, taken: Duration, synced: Duration) {
-        self.saved.observe(taken.as_secs_f64());
-        self.synced.observe(synced.as_secs_f64());
+    pub fn record_save(&self, total: Duration, fsync: Duration) {
+        self.save_duration.observe(total.as_secs_f64());
+        self.fsync_duration.observe(fsync.as_secs_f64());
     }
 
     /// Registers the metrics under etcd's names.
@@ -125,39 +130,40 @@ impl Snapshots {
         database.register(
             "save_total_duration_seconds",
             "Time to receive and write a snapshot",
-            self.saved.clone(),
+            self.save_duration.clone(),
         );
         database.register(
             "fsync_duration_seconds",
             "Fsync latency of a received snapshot",
-            self.synced.clone(),
+            self.fsync_duration.clone(),
         );
     }
 }
 
-/// A snapshot transfer in progress. Dropping it without calling `done` counts as a failure.
+/// A snapshot transfer in progress. Dropping it without calling `mark_succeeded` counts as a
+/// failure.
 #[derive(Debug)]
 pub struct Transfer {
     direction: Direction,
     label: Label,
-    begin: Instant,
-    is_done: bool,
-    _under_way: Counted,
+    started_at: Instant,
+    has_succeeded: bool,
+    _in_flight: GaugeGuard,
 }
 
 impl Transfer {
     /// Marks the transfer as successful.
-    pub fn done(mut self) {
-        self.is_done = true;
+    pub fn mark_succeeded(mut self) {
+        self.has_succeeded = true;
     }
 }
 
 impl Drop for Transfer {
     fn drop(&mut self) {
         let Direction { succeeded, failed, seconds, .. } = &self.direction;
-        if self.is_done {
+        if self.has_succeeded {
             succeeded.get_or_create(&self.label).inc();
-            seconds.get_or_create(&self.label).observe(self.begin.elapsed().as_secs_f64());
+            seconds.get_or_create(&self.label).observe(self.started_at.elapsed().as_secs_f64());
         } else {
             failed.get_or_create(&self.label).inc();
         }

@@ -64,7 +64,7 @@ impl Connection {
         let network = network.clone();
         let url = node.url().to_owned();
         let client = network.client(target, &url);
-        let counters = network.metrics.peers.of(target);
+        let counters = network.metrics.peers.counters(target);
         Self {
             network,
             target,
@@ -289,7 +289,7 @@ impl RaftNetworkV2<Config> for Connection {
             Code::Unavailable => StreamingError::Unreachable(Unreachable::new(&status)),
             _ => StreamingError::Network(NetworkError::new(&status)),
         })?;
-        transfer.done();
+        transfer.mark_succeeded();
         let vote = wire::to_vote(response.into_inner().vote.as_ref());
         Ok(SnapshotResponse {
             vote: vote.map_err(|error| StreamingError::Network(NetworkError::new(&error)))?,

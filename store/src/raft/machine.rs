@@ -19,7 +19,7 @@ use crate::backup::WalMirror;
 use crate::fail_points::{self, FailPoint};
 use crate::fault::{self, InjectedBug};
 use crate::metrics::Metrics;
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 use crate::service::waiters::Waiters;
 use crate::state::compact::Throttle;
 use crate::state::store::State;
@@ -90,7 +90,7 @@ impl StateMachine {
     /// Syncs the WAL mirror without delaying applies. Blocks.
     fn sync_wal_mirror(&self) {
         let _guard = self.syncing.lock();
-        let unsynced = self.wal_mirror.lock().as_mut().map(WalMirror::unsynced);
+        let unsynced = self.wal_mirror.lock().as_mut().map(WalMirror::take_unsynced_file);
         let synced =
             unsynced.and_then(Result::transpose).map(|file| file.and_then(|file| file.sync_all()));
         self.write_wal_mirror(|_| synced.unwrap_or(Ok(())));
@@ -156,7 +156,7 @@ impl RaftStateMachine<Config> for StateMachine {
             // thread switches. Small batches are therefore applied inline, and `State::apply`
             // handles any blocking disk access itself.
             let bytes = entries.iter().map(payload_bytes).sum::<usize>();
-            self.write_wal_mirror(|wal_mirror| wal_mirror.add(&entries));
+            self.write_wal_mirror(|wal_mirror| wal_mirror.append(&entries));
             self.written.notify_one();
             let apply = || self.state.apply(entries);
             let applied = if bytes > IN_PLACE_BYTES_MAX {
@@ -195,7 +195,7 @@ impl RaftStateMachine<Config> for StateMachine {
         snapshot: SnapshotHandle,
     ) -> Result<(), IoError> {
         let state = self.state.clone();
-        let _applying = Counted::new(&self.metrics.snapshots.applying);
+        let _applying = GaugeGuard::new(&self.metrics.snapshots.applying);
         // The snapshot is complete, so proposals sent from here on are committed after it.
         let in_flight = self.waiters.in_flight();
         match snapshot {
@@ -219,7 +219,7 @@ impl RaftStateMachine<Config> for StateMachine {
                 blocking(move || state.install(directory.path())).await?;
                 fail_points::evaluate_async(FailPoint::AfterApplySnapshot).await;
                 tracing::info!("applied snapshot");
-                self.write_wal_mirror(WalMirror::skip);
+                self.write_wal_mirror(WalMirror::write_gap);
                 crate::blocking::run_in_place(|| self.sync_wal_mirror());
                 // The sender may have been in the middle of a physical compaction.
                 self.spawn_physical_compaction();
@@ -308,7 +308,9 @@ mod tests {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert!(machine.wal_mirror.lock().as_mut().unwrap().unsynced().unwrap().is_none());
+        assert!(
+            machine.wal_mirror.lock().as_mut().unwrap().take_unsynced_file().unwrap().is_none()
+        );
         sync_task.abort();
     }
 }

@@ -108,7 +108,13 @@ impl Network {
     /// Updates the peers and their URLs from a membership.
     pub fn update_peers(&self, membership: &Membership) {
         let to_known_peer = |(id, peer): (&u64, &Peer)| {
-            (*id, KnownPeer { url: peer.url().to_owned(), counters: self.metrics.peers.of(*id) })
+            (
+                *id,
+                KnownPeer {
+                    url: peer.url().to_owned(),
+                    counters: self.metrics.peers.counters(*id),
+                },
+            )
         };
         let others = membership.nodes().filter(|(id, _)| **id != self.state.member_id());
         let members: BTreeMap<u64, KnownPeer> = others.map(to_known_peer).collect();
@@ -162,7 +168,7 @@ impl Network {
     /// yet.
     #[must_use]
     pub(super) fn counters_or_create(&self, member: u64) -> PeerCounters {
-        self.counters(member).unwrap_or_else(|| self.metrics.peers.of(member))
+        self.counters(member).unwrap_or_else(|| self.metrics.peers.counters(member))
     }
 
     /// This member's ID.
@@ -259,7 +265,7 @@ impl Network {
 
     /// A dedicated gRPC channel to a peer.
     pub(crate) fn channel(&self, member: u64, url: &str) -> CountingChannel {
-        CountingChannel::new(self.connector.channel(url), self, self.metrics.peers.of(member))
+        CountingChannel::new(self.connector.channel(url), self, self.metrics.peers.counters(member))
     }
 }
 

@@ -179,7 +179,7 @@ impl Incoming {
                 self.close()?;
                 self.sync(&std::fs::File::open(self.directory.path())?)?;
                 fail_points::evaluate(FailPoint::AfterSaveSnapshot);
-                self.metrics.saved(self.started_at.elapsed(), self.sync_time);
+                self.metrics.record_save(self.started_at.elapsed(), self.sync_time);
                 self.complete = true;
                 Ok(())
             }

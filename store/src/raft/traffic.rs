@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 use tower::Service;
 
 use super::network::Network;
-use crate::metrics::body::Counted;
+use crate::metrics::body::CountingBody;
 use crate::metrics::peers::PeerCounters;
 
 // Released names, kept for backward compatibility.
@@ -66,9 +66,9 @@ impl Service<Request<Body>> for CountingChannel {
         request.headers_mut().insert(CLUSTER, self.cluster.clone());
         let response = self.channel.call(count_request_bytes(request, &self.counters.sent));
         let received = self.counters.received.clone();
-        Box::pin(
-            async move { Ok(response.await?.map(|body| Body::new(Counted::new(body, received)))) },
-        )
+        Box::pin(async move {
+            Ok(response.await?.map(|body| Body::new(CountingBody::new(body, received))))
+        })
     }
 }
 
@@ -76,7 +76,7 @@ fn count_request_bytes(
     request: Request<Body>,
     bytes: &prometheus_client::metrics::counter::Counter,
 ) -> Request<Body> {
-    request.map(|body| Body::new(Counted::new(body, bytes.clone())))
+    request.map(|body| Body::new(CountingBody::new(body, bytes.clone())))
 }
 
 /// The server-side middleware, which also rejects requests from other clusters.
@@ -128,7 +128,7 @@ where
         };
         let response = self.service.call(count_request_bytes(request, &counters.received));
         Box::pin(async move {
-            Ok(response.await?.map(|body| Body::new(Counted::new(body, counters.sent))))
+            Ok(response.await?.map(|body| Body::new(CountingBody::new(body, counters.sent))))
         })
     }
 }

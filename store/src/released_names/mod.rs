@@ -1,6 +1,9 @@
 //! The released names of renamed methods, kept for backward compatibility. Each forwards to the
 //! current name. Renamed types, functions and constants are re-exported in their own modules.
 
+mod auth;
+mod connections;
+mod metrics;
 mod raft;
 mod service;
 mod state;

@@ -14,7 +14,7 @@ use crate::error::Error;
 use crate::kv::Kv;
 
 /// Interval for polling the registered members.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Why discovery failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,8 +33,14 @@ pub enum DiscoveryError {
     Store(#[from] Error),
 }
 
-/// A registration: its create revision, its key, and the member's name and URLs.
-type Registration = (i64, String, String);
+/// A member's entry under the discovery token. Sorts by the time of registration.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Registration {
+    create_revision: i64,
+    key: String,
+    /// The member's name and URLs, as `NAME=URL,...`.
+    member: String,
+}
 
 impl Remote {
     /// Registers a member, given as `NAME=URL,...`, and waits for the others. Returns all members
@@ -43,36 +49,39 @@ impl Remote {
         &self,
         token: &str,
         member_id: u64,
-        own: &str,
+        member_urls: &str,
     ) -> Result<String, DiscoveryError> {
         let directory = format!("/_etcd/registry/{token}");
-        let size = self.size_of(format!("{directory}/_config/size")).await?;
+        let size = self.cluster_size(format!("{directory}/_config/size")).await?;
         let members = format!("{directory}/members/");
         let key = format!("{directory}/members/{member_id:x}");
-        first(self.came(&members).await?, size, &key).map_or(Ok(()), |found| found.map(drop))?;
+        select_members(self.list_registrations(&members).await?, size, &key)
+            .map_or(Ok(()), |result| result.map(drop))?;
         self.put(pb::PutRequest {
             key: key.clone().into(),
-            value: own.to_owned().into(),
+            value: member_urls.to_owned().into(),
             ..Default::default()
         })
         .await?;
         loop {
-            if let Some(found) = first(self.came(&members).await?, size, &key) {
-                return found;
+            if let Some(result) =
+                select_members(self.list_registrations(&members).await?, size, &key)
+            {
+                return result;
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn size_of(&self, key: String) -> Result<usize, DiscoveryError> {
-        let answer =
+    async fn cluster_size(&self, key: String) -> Result<usize, DiscoveryError> {
+        let response =
             self.range(pb::RangeRequest { key: key.clone().into(), ..Default::default() }).await?;
-        let Some(found) = answer.kvs.first() else { return Err(DiscoveryError::NoSize(key)) };
-        let text = String::from_utf8_lossy(&found.value).into_owned();
+        let Some(kv) = response.kvs.first() else { return Err(DiscoveryError::NoSize(key)) };
+        let text = String::from_utf8_lossy(&kv.value).into_owned();
         text.parse().ok().filter(|size| *size > 0).ok_or(DiscoveryError::BadSize(text))
     }
 
-    async fn came(&self, directory: &str) -> Result<Vec<Registration>, Error> {
+    async fn list_registrations(&self, directory: &str) -> Result<Vec<Registration>, Error> {
         let mut end = directory.as_bytes().to_vec();
         // Incrementing the trailing slash gives the end of the prefix range.
         if let Some(last) = end.last_mut() {
@@ -84,30 +93,38 @@ impl Remote {
             ..Default::default()
         };
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        let found = self.range(request).await?.kvs;
-        Ok(found
+        let kvs = self.range(request).await?.kvs;
+        Ok(kvs
             .into_iter()
-            .map(|kv| (kv.create_revision, text(&kv.key), text(&kv.value)))
+            .map(|kv| Registration {
+                create_revision: kv.create_revision,
+                key: text(&kv.key),
+                member: text(&kv.value),
+            })
             .collect())
     }
 }
 
-/// The first `size` members to register, or `Full` if the key `own` is not among them. `None` until
-/// enough have registered.
-fn first(
-    mut came: Vec<Registration>,
+/// The first `size` members to register, or `Full` if the key `member_key` is not among them.
+/// `None` until enough have registered.
+fn select_members(
+    mut registrations: Vec<Registration>,
     size: usize,
-    own: &str,
+    member_key: &str,
 ) -> Option<Result<String, DiscoveryError>> {
-    came.sort_unstable();
-    came.truncate(size);
-    if came.len() < size {
+    registrations.sort_unstable();
+    registrations.truncate(size);
+    if registrations.len() < size {
         return None;
     }
-    if !came.iter().any(|(_, key, _)| key == own) {
+    if !registrations.iter().any(|registration| registration.key == member_key) {
         return Some(Err(DiscoveryError::Full));
     }
-    Some(Ok(came.into_iter().map(|(_, _, member)| member).collect::<Vec<_>>().join(",")))
+    Some(Ok(registrations
+        .into_iter()
+        .map(|registration| registration.member)
+        .collect::<Vec<_>>()
+        .join(",")))
 }
 
 #[cfg(test)]
@@ -116,17 +133,22 @@ mod tests {
 
     #[test]
     fn earliest_registered_members_form_the_cluster() {
-        let came = |members: &[(i64, &str)]| -> Vec<Registration> {
+        let registrations = |members: &[(i64, &str)]| -> Vec<Registration> {
             members
                 .iter()
-                .map(|(revision, name)| {
-                    (*revision, (*name).to_owned(), format!("{name}=http://{name}"))
+                .map(|(revision, name)| Registration {
+                    create_revision: *revision,
+                    key: (*name).to_owned(),
+                    member: format!("{name}=http://{name}"),
                 })
                 .collect()
         };
-        assert_eq!(first(came(&[(7, "a")]), 2, "a"), None);
+        assert_eq!(select_members(registrations(&[(7, "a")]), 2, "a"), None);
         let all = [(7, "a"), (9, "b"), (5, "c")];
-        assert_eq!(first(came(&all), 2, "a"), Some(Ok("c=http://c,a=http://a".to_owned())));
-        assert_eq!(first(came(&all), 2, "b"), Some(Err(DiscoveryError::Full)));
+        assert_eq!(
+            select_members(registrations(&all), 2, "a"),
+            Some(Ok("c=http://c,a=http://a".to_owned()))
+        );
+        assert_eq!(select_members(registrations(&all), 2, "b"), Some(Err(DiscoveryError::Full)));
     }
 }

@@ -5,19 +5,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use kontiki_backoff::Exponential;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use crate::tls::Connector;
 
-/// Initial and maximum backoff, applied once every member has failed.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// The backoff that applies once every member has failed.
+const BACKOFF: Exponential = Exponential::new(Duration::from_millis(50), Duration::from_secs(1));
 
-/// The currently selected member's connections. `number` increases with each failover.
+/// The currently selected member's connections. `generation` increases with each failover.
 #[derive(Clone)]
 pub(super) struct ActiveMember {
-    number: u64,
+    generation: u64,
     /// The connection for unary calls.
     pub(super) calls: Channel,
     /// Watches have their own connection, because a stalled consumer uses up its flow-control
@@ -31,15 +32,15 @@ pub(super) type Members = Vec<(String, Connector)>;
 /// The known members and the currently active member.
 pub(super) struct Endpoints {
     members: RwLock<Members>,
-    turn: watch::Sender<ActiveMember>,
+    active: watch::Sender<ActiveMember>,
 }
 
 impl Endpoints {
     /// Starts with a random member, to spread clients across the cluster. `members` must not be
     /// empty.
     pub(super) fn new(members: Members) -> Self {
-        let first = turn(&members, rand::random_range(0..members.len().max(1)) as u64);
-        Self { members: RwLock::new(members), turn: watch::Sender::new(first) }
+        let first = connect(&members, rand::random_range(0..members.len().max(1)) as u64);
+        Self { members: RwLock::new(members), active: watch::Sender::new(first) }
     }
 
     /// Replaces the member list, unless `members` is empty. The active member stays active. Returns
@@ -47,40 +48,40 @@ impl Endpoints {
     pub(super) fn replace(&self, members: Members) -> bool {
         let urls =
             |members: &Members| members.iter().map(|(url, _)| url.clone()).collect::<BTreeSet<_>>();
-        let mut known = self.members.write();
-        let is_new = !members.is_empty() && urls(&known) != urls(&members);
+        let mut current = self.members.write();
+        let is_new = !members.is_empty() && urls(&current) != urls(&members);
         if is_new {
-            *known = members;
+            *current = members;
         }
         is_new
     }
 
     /// The active member.
     pub(super) fn active(&self) -> ActiveMember {
-        self.turn.borrow().clone()
+        self.active.borrow().clone()
     }
 
     /// Fails over from `failed` to the next member, unless another caller already has.
     pub(super) fn fail_over(&self, failed: &ActiveMember) {
-        self.turn.send_if_modified(|now| {
-            let is_its_turn = now.number == failed.number;
-            if is_its_turn {
-                *now = turn(&self.members.read(), now.number + 1);
+        self.active.send_if_modified(|current| {
+            let is_active = current.generation == failed.generation;
+            if is_active {
+                *current = connect(&self.members.read(), current.generation + 1);
             }
-            is_its_turn
+            is_active
         });
     }
 
-    /// Completes when the client fails over from member `begun`.
-    pub(super) fn over(
+    /// Completes when the client fails over from member `member`.
+    pub(super) fn wait_for_failover(
         &self,
-        begun: &ActiveMember,
+        member: &ActiveMember,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let number = begun.number;
-        let mut turns = self.turn.subscribe();
+        let generation = member.generation;
+        let mut changes = self.active.subscribe();
         async move {
             // Also completes if the `Endpoints` is dropped.
-            drop(turns.wait_for(|now| now.number != number).await);
+            drop(changes.wait_for(|current| current.generation != generation).await);
         }
     }
 
@@ -91,25 +92,22 @@ impl Endpoints {
 
     /// The jittered backoff after `failures` consecutive failures; zero until every member has been
     /// tried.
-    pub(super) fn pause(&self, failures: u32) -> Duration {
-        pause(failures, self.members.read().len()).mul_f64(rand::random_range(0.5..1.5))
+    pub(super) fn backoff(&self, failures: u32) -> Duration {
+        backoff(failures, self.members.read().len()).mul_f64(rand::random_range(0.5..1.5))
     }
 }
 
-fn turn(members: &[(String, Connector)], number: u64) -> ActiveMember {
-    let (url, connector) = &members[(number % members.len() as u64) as usize];
+fn connect(members: &[(String, Connector)], generation: u64) -> ActiveMember {
+    let (url, connector) = &members[(generation % members.len() as u64) as usize];
     ActiveMember {
-        number,
+        generation,
         calls: connector.client_channel(url),
         watches: connector.client_channel(url),
     }
 }
 
-fn pause(failures: u32, members: usize) -> Duration {
-    match failures as usize / members {
-        0 => Duration::ZERO,
-        rounds => PAUSE.0.saturating_mul(1 << (rounds - 1).min(10)).min(PAUSE.1),
-    }
+fn backoff(failures: u32, members: usize) -> Duration {
+    BACKOFF.delay_after(failures / u32::try_from(members).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]
@@ -119,11 +117,11 @@ mod tests {
 
     #[test]
     fn backoff_starts_only_after_all_members_have_failed() {
-        let pauses = |members| {
-            [0, 1, 2, 3, 5, 6, 9, 40].map(|failures| pause(failures, members).as_millis())
+        let delays = |members| {
+            [0, 1, 2, 3, 5, 6, 9, 40].map(|failures| backoff(failures, members).as_millis())
         };
-        assert_eq!(pauses(3), [0, 0, 0, 50, 50, 100, 200, 1000]);
-        assert_eq!(pauses(1), [0, 50, 100, 200, 800, 1000, 1000, 1000]);
+        assert_eq!(delays(3), [0, 0, 0, 50, 50, 100, 200, 1000]);
+        assert_eq!(delays(1), [0, 50, 100, 200, 800, 1000, 1000, 1000]);
     }
 
     #[tokio::test]
@@ -137,7 +135,7 @@ mod tests {
         assert!(!endpoints.replace(members(&["http://a:1"])));
         let first = endpoints.active();
         assert!(endpoints.replace(members(&["http://a:1", "http://b:1"])));
-        assert_eq!(endpoints.active().number, first.number);
+        assert_eq!(endpoints.active().generation, first.generation);
         assert!(!endpoints.all_failed(1));
     }
 
@@ -147,10 +145,10 @@ mod tests {
         let members = ["http://a:1", "http://b:1"].map(|url| (url.to_owned(), connector.clone()));
         let endpoints = Endpoints::new(members.to_vec());
         let first = endpoints.active();
-        let over = endpoints.over(&first);
+        let failover = endpoints.wait_for_failover(&first);
         endpoints.fail_over(&first);
         endpoints.fail_over(&first);
-        over.await;
-        assert_eq!(endpoints.active().number, first.number + 1);
+        failover.await;
+        assert_eq!(endpoints.active().generation, first.generation + 1);
     }
 }

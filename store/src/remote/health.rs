@@ -10,43 +10,45 @@ use super::endpoints::{ActiveMember, Endpoints};
 use crate::kv::Leadership;
 
 /// Interval between health checks.
-const PERIOD: Duration = Duration::from_millis(500);
+const INTERVAL: Duration = Duration::from_millis(500);
 /// Health check timeout: longer than an election or a brief load spike.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Polls the active member and publishes the leader on `known`, until all receivers are dropped.
-pub(super) async fn follow(endpoints: Arc<Endpoints>, known: watch::Sender<Leadership>) {
+/// Polls the active member and publishes the leader on `published`, until all receivers are
+/// dropped.
+pub(super) async fn monitor(endpoints: Arc<Endpoints>, published: watch::Sender<Leadership>) {
     let mut failures = 0;
     loop {
-        let turn = endpoints.active();
-        let seen = tokio::time::timeout(TIMEOUT, leadership(&turn)).await.ok().flatten();
-        let wait = match seen {
+        let member = endpoints.active();
+        let observed = tokio::time::timeout(TIMEOUT, leadership(&member)).await.ok().flatten();
+        let delay = match observed {
             Some(_) => {
                 failures = 0;
-                PERIOD
+                INTERVAL
             }
             None => {
-                endpoints.fail_over(&turn);
+                endpoints.fail_over(&member);
                 failures += 1;
-                endpoints.pause(failures)
+                endpoints.backoff(failures)
             }
         };
         // Report the leader as lost only after every member has failed.
-        if seen.is_some() || endpoints.all_failed(failures) {
-            let seen = seen.unwrap_or_default();
-            known.send_if_modified(|known| std::mem::replace(known, seen) != seen);
+        if observed.is_some() || endpoints.all_failed(failures) {
+            let observed = observed.unwrap_or_default();
+            published
+                .send_if_modified(|published| std::mem::replace(published, observed) != observed);
         }
         tokio::select! {
-            () = tokio::time::sleep(wait) => {}
-            () = endpoints.over(&turn), if seen.is_some() => {}
-            () = known.closed() => return,
+            () = tokio::time::sleep(delay) => {}
+            () = endpoints.wait_for_failover(&member), if observed.is_some() => {}
+            () = published.closed() => return,
         }
     }
 }
 
 /// The leader that a member reports, if any.
-async fn leadership(turn: &ActiveMember) -> Option<Leadership> {
-    let status = MaintenanceClient::new(turn.calls.clone())
+async fn leadership(member: &ActiveMember) -> Option<Leadership> {
+    let status = MaintenanceClient::new(member.calls.clone())
         .status(pb::StatusRequest {})
         .await
         .ok()?

@@ -85,19 +85,19 @@ impl Remote {
         }
         let (sender, leadership) = tokio::sync::watch::channel(Leadership::default());
         let endpoints = Arc::new(Endpoints::new(members));
-        tokio::spawn(health::follow(Arc::clone(&endpoints), sender));
+        tokio::spawn(health::monitor(Arc::clone(&endpoints), sender));
         Ok(Self { endpoints, read_index: Arc::default(), leadership })
     }
 
     /// Periodically refreshes the endpoints from the members' advertised client URLs, to discover
     /// new members. Runs until the future is dropped.
-    pub async fn follow_members(&self, interval: Duration, files: &ClientFiles) {
+    pub async fn sync_members(&self, interval: Duration, files: &ClientFiles) {
         loop {
             tokio::time::sleep(interval).await;
-            let Ok(answer) = self.member_list().await else { continue };
+            let Ok(response) = self.member_list().await else { continue };
             // Unstarted members have no client URLs and so are skipped.
             let urls: Vec<String> =
-                answer.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
+                response.members.into_iter().flat_map(|member| member.client_ur_ls).collect();
             let changed = members(&urls, files).map(|members| self.endpoints.replace(members));
             match changed {
                 Ok(true) => {
@@ -112,37 +112,45 @@ impl Remote {
 
 /// Pairs each URL with a plaintext or TLS connector.
 fn members(urls: &[String], files: &ClientFiles) -> Result<Members, RemoteError> {
-    let clear = Connector::new(None)?;
+    let plaintext = Connector::new(None)?;
     let mut secure = None;
     let mut members = Vec::with_capacity(urls.len());
     for url in urls {
-        let place: EndpointUrl =
+        let endpoint: EndpointUrl =
             url.parse().map_err(|error| RemoteError::Url(url.clone(), error))?;
-        if place.tls && secure.is_none() {
+        if endpoint.tls && secure.is_none() {
             secure = Some(Connector::client(files)?);
         }
-        let connector = secure.as_ref().filter(|_| place.tls).unwrap_or(&clear);
+        let connector = secure.as_ref().filter(|_| endpoint.tls).unwrap_or(&plaintext);
         members.push((url.clone(), connector.clone()));
     }
     Ok(members)
 }
 
-fn kv(turn: ActiveMember) -> KvClient<tonic::transport::Channel> {
-    KvClient::new(turn.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
+fn kv(member: ActiveMember) -> KvClient<tonic::transport::Channel> {
+    KvClient::new(member.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
-fn lease(turn: ActiveMember) -> LeaseClient<tonic::transport::Channel> {
-    LeaseClient::new(turn.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
+fn lease(member: ActiveMember) -> LeaseClient<tonic::transport::Channel> {
+    LeaseClient::new(member.calls).max_decoding_message_size(CLIENT_RESPONSE_BYTES_MAX)
 }
 
 #[async_trait]
 impl Kv for Remote {
     async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
-        self.endpoints.ask(READ, request, async |turn, request| kv(turn).range(request).await).await
+        self.endpoints
+            .send_with_failover(READ, request, async |member, request| {
+                kv(member).range(request).await
+            })
+            .await
     }
 
     async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).put(request).await).await
+        self.endpoints
+            .send_with_failover(WRITE, request, async |member, request| {
+                kv(member).put(request).await
+            })
+            .await
     }
 
     async fn delete_range(
@@ -150,12 +158,18 @@ impl Kv for Remote {
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse, Error> {
         self.endpoints
-            .ask(WRITE, request, async |turn, request| kv(turn).delete_range(request).await)
+            .send_with_failover(WRITE, request, async |member, request| {
+                kv(member).delete_range(request).await
+            })
             .await
     }
 
     async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        self.endpoints.ask(WRITE, request, async |turn, request| kv(turn).txn(request).await).await
+        self.endpoints
+            .send_with_failover(WRITE, request, async |member, request| {
+                kv(member).txn(request).await
+            })
+            .await
     }
 
     async fn compact(
@@ -163,7 +177,9 @@ impl Kv for Remote {
         request: pb::CompactionRequest,
     ) -> Result<pb::CompactionResponse, Error> {
         self.endpoints
-            .ask(WRITE, request, async |turn, request| kv(turn).compact(request).await)
+            .send_with_failover(WRITE, request, async |member, request| {
+                kv(member).compact(request).await
+            })
             .await
     }
 
@@ -179,7 +195,9 @@ impl Kv for Remote {
         request: pb::LeaseGrantRequest,
     ) -> Result<pb::LeaseGrantResponse, Error> {
         self.endpoints
-            .ask(WRITE, request, async |turn, request| lease(turn).lease_grant(request).await)
+            .send_with_failover(WRITE, request, async |member, request| {
+                lease(member).lease_grant(request).await
+            })
             .await
     }
 
@@ -188,13 +206,15 @@ impl Kv for Remote {
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse, Error> {
         self.endpoints
-            .ask(WRITE, request, async |turn, request| lease(turn).lease_revoke(request).await)
+            .send_with_failover(WRITE, request, async |member, request| {
+                lease(member).lease_revoke(request).await
+            })
             .await
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
         // Renewal is idempotent, so it is retried like a read.
-        self.endpoints.ask(READ, pb::LeaseKeepAliveRequest { id }, renew).await
+        self.endpoints.send_with_failover(READ, pb::LeaseKeepAliveRequest { id }, renew).await
     }
 
     async fn lease_time_to_live(
@@ -202,30 +222,34 @@ impl Kv for Remote {
         request: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse, Error> {
         self.endpoints
-            .ask(READ, request, async |turn, request| lease(turn).lease_time_to_live(request).await)
+            .send_with_failover(READ, request, async |member, request| {
+                lease(member).lease_time_to_live(request).await
+            })
             .await
     }
 
     async fn lease_leases(&self) -> Result<pb::LeaseLeasesResponse, Error> {
         let request = pb::LeaseLeasesRequest {};
         self.endpoints
-            .ask(READ, request, async |turn, request| lease(turn).lease_leases(request).await)
+            .send_with_failover(READ, request, async |member, request| {
+                lease(member).lease_leases(request).await
+            })
             .await
     }
 
     async fn member_list(&self) -> Result<pb::MemberListResponse, Error> {
         let request = pb::MemberListRequest { linearizable: true };
-        let send = async |turn: ActiveMember, request| {
-            ClusterClient::new(turn.calls).member_list(request).await
+        let send = async |member: ActiveMember, request| {
+            ClusterClient::new(member.calls).member_list(request).await
         };
-        self.endpoints.ask(READ, request, send).await
+        self.endpoints.send_with_failover(READ, request, send).await
     }
 
     async fn status(&self) -> Result<pb::StatusResponse, Error> {
-        let send = async |turn: ActiveMember, request| {
-            MaintenanceClient::new(turn.calls).status(request).await
+        let send = async |member: ActiveMember, request| {
+            MaintenanceClient::new(member.calls).status(request).await
         };
-        self.endpoints.ask(READ, pb::StatusRequest {}, send).await
+        self.endpoints.send_with_failover(READ, pb::StatusRequest {}, send).await
     }
 
     /// Every etcd revision has an event, so a watcher of all keys only has to wait for the returned
@@ -234,15 +258,17 @@ impl Kv for Remote {
     async fn read_index(&self) -> Result<i64, Error> {
         let endpoints = Arc::clone(&self.endpoints);
         // Read an unused key: only the response header matters.
-        let nothing =
+        let probe =
             pb::RangeRequest { key: "\0".into(), count_only: true, ..pb::RangeRequest::default() };
-        let ask = move || async move {
-            let answer = endpoints
-                .ask(READ, nothing, async |turn, request| kv(turn).range(request).await)
+        let fetch = move || async move {
+            let response = endpoints
+                .send_with_failover(READ, probe, async |member, request| {
+                    kv(member).range(request).await
+                })
                 .await?;
-            Ok(answer.header.map_or(0, |header| header.revision))
+            Ok(response.header.map_or(0, |header| header.revision))
         };
-        self.read_index.get(ask).await
+        self.read_index.get(fetch).await
     }
 
     fn leadership(&self) -> tokio::sync::watch::Receiver<Leadership> {
@@ -252,10 +278,10 @@ impl Kv for Remote {
 
 /// Renews a lease once, on a new keep-alive stream.
 async fn renew(
-    turn: ActiveMember,
+    member: ActiveMember,
     request: Request<pb::LeaseKeepAliveRequest>,
 ) -> Result<Response<pb::LeaseKeepAliveResponse>, Status> {
-    let request = request.map(|once| futures::stream::once(std::future::ready(once)));
-    let mut answers = lease(turn).lease_keep_alive(request).await?.into_inner();
-    answers.message().await?.map(Response::new).ok_or_else(|| Error::Stopped.into())
+    let request = request.map(|message| futures::stream::once(std::future::ready(message)));
+    let mut responses = lease(member).lease_keep_alive(request).await?.into_inner();
+    responses.message().await?.map(Response::new).ok_or_else(|| Error::Stopped.into())
 }

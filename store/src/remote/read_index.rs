@@ -12,20 +12,20 @@ use tokio::sync::Semaphore;
 use crate::error::Error;
 
 /// Maximum number of requests in flight. Later callers share the next request.
-const UNDER_WAY_MAX: usize = 4;
+const IN_FLIGHT_MAX: usize = 4;
 
-type Answer = Shared<BoxFuture<'static, Result<i64, Error>>>;
+type SharedRevision = Shared<BoxFuture<'static, Result<i64, Error>>>;
 
 /// Coalesces concurrent revision requests.
 pub(super) struct ReadIndex {
     /// The next request. Callers can join it only until it is sent.
-    next: Arc<Mutex<Option<Answer>>>,
-    under_way: Arc<Semaphore>,
+    next: Arc<Mutex<Option<SharedRevision>>>,
+    in_flight: Arc<Semaphore>,
 }
 
 impl Default for ReadIndex {
     fn default() -> Self {
-        Self { next: Arc::default(), under_way: Arc::new(Semaphore::new(UNDER_WAY_MAX)) }
+        Self { next: Arc::default(), in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) }
     }
 }
 
@@ -33,27 +33,27 @@ impl ReadIndex {
     /// Returns the result of a request that is sent after this call starts.
     pub(super) async fn get<F>(
         &self,
-        ask: impl FnOnce() -> F + Send + 'static,
+        fetch: impl FnOnce() -> F + Send + 'static,
     ) -> Result<i64, Error>
     where
         F: Future<Output = Result<i64, Error>> + Send + 'static,
     {
-        let answer = self.next.lock().get_or_insert_with(|| self.question(ask)).clone();
-        answer.await
+        let response = self.next.lock().get_or_insert_with(|| self.new_request(fetch)).clone();
+        response.await
     }
 
-    fn question<F>(&self, ask: impl FnOnce() -> F + Send + 'static) -> Answer
+    fn new_request<F>(&self, fetch: impl FnOnce() -> F + Send + 'static) -> SharedRevision
     where
         F: Future<Output = Result<i64, Error>> + Send + 'static,
     {
         let next = Arc::downgrade(&self.next);
-        let under_way = Arc::clone(&self.under_way);
+        let in_flight = Arc::clone(&self.in_flight);
         let request = async move {
-            let _permit = under_way.acquire_owned().await;
+            let _permit = in_flight.acquire_owned().await;
             if let Some(next) = next.upgrade() {
                 next.lock().take();
             }
-            ask().await
+            fetch().await
         };
         request.boxed().shared()
     }
@@ -70,19 +70,20 @@ mod tests {
         let index = ReadIndex::default();
         let requested = Arc::new(AtomicI64::new(0));
         let get = async || {
-            let (requested, before) = (Arc::clone(&requested), requested.load(Ordering::SeqCst));
-            let answer = index.get(move || async move {
+            let requested = Arc::clone(&requested);
+            let before = requested.load(Ordering::SeqCst);
+            let response = index.get(move || async move {
                 let number = requested.fetch_add(1, Ordering::SeqCst) + 1;
                 tokio::task::yield_now().await;
                 Ok(number)
             });
-            (before, answer.await)
+            (before, response.await)
         };
-        let answers = futures::future::join_all((0..100).map(|_| get())).await;
+        let responses = futures::future::join_all((0..100).map(|_| get())).await;
         assert!(
-            answers
-                .iter()
-                .all(|(before, answer)| answer.as_ref().is_ok_and(|answer| answer > before))
+            responses.iter().all(|(before, response)| response
+                .as_ref()
+                .is_ok_and(|response| response > before))
         );
         assert!(requested.load(Ordering::SeqCst) <= 6, "{requested:?} requests for 100 callers");
         assert_eq!(

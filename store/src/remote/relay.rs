@@ -28,15 +28,15 @@ use super::{Remote, RemoteError};
 use crate::address::Address;
 use crate::kv::Kv;
 use crate::socket::{Bound, Listener};
-use crate::tls::{self, Callers, Connection, TlsFiles};
+use crate::tls::{self, AcceptPolicy, Connection, TlsFiles};
 
 /// Grace period for a member's response after failing over from it.
 const FAILOVER_GRACE: Duration = Duration::from_secs(1);
 /// Error message for a call whose member failed. Clients retry as they would on a direct
 /// connection.
-const GONE: &str = "the member serving this call is unavailable";
+const MEMBER_UNAVAILABLE: &str = "the member serving this call is unavailable";
 /// Paths of the health check, which succeeds if a member responds.
-const HEALTH: [&str; 2] = ["/health", "/proxy/health"];
+const HEALTH_PATHS: [&str; 2] = ["/health", "/proxy/health"];
 
 /// A listener that proxies calls to a cluster.
 pub struct Relay {
@@ -73,57 +73,62 @@ impl Relay {
             .timer(TokioTimer::new())
             .initial_stream_window_size(1 << 20)
             .initial_connection_window_size(4 << 20);
-        let callers = Callers {
+        let policy = AcceptPolicy {
             kind: "client",
             are_members: false,
             from_their_address: false,
             may_be_clear: false,
         };
-        let (mut incoming, accepting) =
-            tls::accept_reloading(callers, listener, config, stop.clone());
-        tokio::spawn(accepting);
+        let (mut incoming, accept_loop) =
+            tls::accept_reloading(policy, listener, config, stop.clone());
+        tokio::spawn(accept_loop);
         while let Some(Ok(connection)) = incoming.recv().await {
-            tokio::spawn(converse(builder.clone(), connection, remote.clone(), stop.clone()));
+            tokio::spawn(serve_connection(
+                builder.clone(),
+                connection,
+                remote.clone(),
+                stop.clone(),
+            ));
         }
     }
 }
 
-async fn converse(
+async fn serve_connection(
     builder: Builder<TokioExecutor>,
     connection: Connection,
     remote: Remote,
     stop: CancellationToken,
 ) {
-    let answer = hyper::service::service_fn(move |request| {
+    let service = hyper::service::service_fn(move |request| {
         let remote = remote.clone();
-        async move { Ok::<_, Infallible>(remote.answer(request).await) }
+        async move { Ok::<_, Infallible>(remote.handle_request(request).await) }
     });
     tokio::select! {
         // Connection errors are ignored: clients may disconnect abruptly.
-        ended = builder.serve_connection(TokioIo::new(connection), answer) => drop(ended),
+        ended = builder.serve_connection(TokioIo::new(connection), service) => drop(ended),
         () = stop.cancelled() => {}
     }
 }
 
 impl Remote {
-    async fn answer(&self, request: Request<Incoming>) -> Response<Body> {
-        let kind = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
-        if kind.is_some_and(|kind| kind.starts_with(b"application/grpc")) {
+    async fn handle_request(&self, request: Request<Incoming>) -> Response<Body> {
+        let content_type = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
+        if content_type.is_some_and(|content_type| content_type.starts_with(b"application/grpc")) {
             return self.forward(request).await;
         }
-        if !HEALTH.contains(&request.uri().path()) {
+        if !HEALTH_PATHS.contains(&request.uri().path()) {
             return crate::etcd::text_response(
                 StatusCode::NOT_FOUND,
                 "text/plain; charset=utf-8",
                 "404 page not found\n".to_owned(),
             );
         }
-        let nothing = pb::RangeRequest {
+        let probe = pb::RangeRequest {
             key: "health".into(),
             count_only: true,
             ..pb::RangeRequest::default()
         };
-        let (status, health, reason) = match self.range(nothing).await {
+        let (status, health, reason) = match self.range(probe).await {
             Ok(_) => (StatusCode::OK, "true", String::new()),
             Err(error) => (StatusCode::SERVICE_UNAVAILABLE, "false", error.to_string()),
         };
@@ -133,28 +138,32 @@ impl Remote {
 
     /// Forwards a call to the active member, and retries on the next one if nothing was sent.
     async fn forward(&self, request: Request<Incoming>) -> Response<Body> {
-        let (head, body) = request.into_parts();
-        let kept = Arc::new(Mutex::new(Some(Body::new(body))));
-        let is_watch = head.uri.path().starts_with("/etcdserverpb.Watch/");
+        let (parts, body) = request.into_parts();
+        let body_slot = Arc::new(Mutex::new(Some(Body::new(body))));
+        let is_watch = parts.uri.path().starts_with("/etcdserverpb.Watch/");
         let mut failures = 0;
         loop {
-            let turn = self.endpoints.active();
-            let Some(body) = kept.lock().take() else {
-                return Status::unavailable(GONE).into_http();
+            let member = self.endpoints.active();
+            let Some(body) = body_slot.lock().take() else {
+                return Status::unavailable(MEMBER_UNAVAILABLE).into_http();
             };
-            let body = Lent { body: Some(body), is_begun: false, owner: kept.clone() };
-            let request = Request::from_parts(head.clone(), Body::new(body));
-            let channel = if is_watch { &turn.watches } else { &turn.calls };
-            let Some(answered) = self.in_time(&turn, call(channel.clone(), request)).await else {
+            let body =
+                RetryableBody { body: Some(body), was_polled: false, slot: body_slot.clone() };
+            let request = Request::from_parts(parts.clone(), Body::new(body));
+            let channel = if is_watch { &member.watches } else { &member.calls };
+            let Some(result) =
+                self.with_failover_grace(&member, call(channel.clone(), request)).await
+            else {
                 continue;
             };
-            match answered {
-                Ok(answer) => {
-                    let over = Box::pin(self.endpoints.over(&turn));
-                    return answer.map(|body| Body::new(Answer { body, over, is_over: false }));
+            match result {
+                Ok(response) => {
+                    let failover = Box::pin(self.endpoints.wait_for_failover(&member));
+                    return response
+                        .map(|body| Body::new(FailoverBody { body, failover, has_ended: false }));
                 }
                 Err(error) => {
-                    self.endpoints.fail_over(&turn);
+                    self.endpoints.fail_over(&member);
                     failures += 1;
                     if self.endpoints.all_failed(failures) {
                         return Status::unavailable(format!("no member is reachable: {error}"))
@@ -167,14 +176,18 @@ impl Remote {
 
     /// Awaits a call. After a failover from the call's member, waits at most `FAILOVER_GRACE`
     /// longer and then returns `None`.
-    async fn in_time<T>(&self, turn: &ActiveMember, calling: impl Future<Output = T>) -> Option<T> {
-        let mut calling = std::pin::pin!(calling);
+    async fn with_failover_grace<T>(
+        &self,
+        member: &ActiveMember,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut future = std::pin::pin!(future);
         tokio::select! {
             biased;
-            answer = &mut calling => return Some(answer),
-            () = self.endpoints.over(turn) => {}
+            response = &mut future => return Some(response),
+            () = self.endpoints.wait_for_failover(member) => {}
         }
-        tokio::time::timeout(FAILOVER_GRACE, calling).await.ok()
+        tokio::time::timeout(FAILOVER_GRACE, future).await.ok()
     }
 }
 
@@ -186,15 +199,15 @@ async fn call(
     channel.call(request).await
 }
 
-/// A request body that is returned to `owner` on drop if it was never polled, so that the call can
+/// A request body that is returned to `slot` on drop if it was never polled, so that the call can
 /// be retried.
-struct Lent {
+struct RetryableBody {
     body: Option<Body>,
-    is_begun: bool,
-    owner: Arc<Mutex<Option<Body>>>,
+    was_polled: bool,
+    slot: Arc<Mutex<Option<Body>>>,
 }
 
-impl HttpBody for Lent {
+impl HttpBody for RetryableBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -202,28 +215,28 @@ impl HttpBody for Lent {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        self.is_begun = true;
+        self.was_polled = true;
         self.body.as_mut().map_or(Poll::Ready(None), |body| Pin::new(body).poll_frame(context))
     }
 }
 
-impl Drop for Lent {
+impl Drop for RetryableBody {
     fn drop(&mut self) {
-        if !self.is_begun {
-            *self.owner.lock() = self.body.take();
+        if !self.was_polled {
+            *self.slot.lock() = self.body.take();
         }
     }
 }
 
 /// A response body that ends on failover. Otherwise a watch on a member that failed silently would
 /// hang forever.
-struct Answer {
+struct FailoverBody {
     body: Body,
-    over: Pin<Box<dyn Future<Output = ()> + Send>>,
-    is_over: bool,
+    failover: Pin<Box<dyn Future<Output = ()> + Send>>,
+    has_ended: bool,
 }
 
-impl HttpBody for Answer {
+impl HttpBody for FailoverBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -231,17 +244,19 @@ impl HttpBody for Answer {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.is_over {
+        if self.has_ended {
             return Poll::Ready(None);
         }
         if let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) {
             return Poll::Ready(frame);
         }
-        std::task::ready!(self.over.as_mut().poll(context));
-        self.is_over = true;
+        std::task::ready!(self.failover.as_mut().poll(context));
+        self.has_ended = true;
         let unavailable = HeaderValue::from(i32::from(tonic::Code::Unavailable));
-        let trailers =
-            [("grpc-status", unavailable), ("grpc-message", HeaderValue::from_static(GONE))];
+        let trailers = [
+            ("grpc-status", unavailable),
+            ("grpc-message", HeaderValue::from_static(MEMBER_UNAVAILABLE)),
+        ];
         let trailers: HeaderMap = trailers
             .into_iter()
             .map(|(name, value)| (header::HeaderName::from_static(name), value))
@@ -250,6 +265,6 @@ impl HttpBody for Answer {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over || self.body.is_end_stream()
+        self.has_ended || self.body.is_end_stream()
     }
 }

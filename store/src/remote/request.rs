@@ -16,58 +16,58 @@ const FAILOVER_GRACE: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RetryPolicy {
     /// Whether the request is idempotent.
-    pub(super) repeatable: bool,
+    pub(super) idempotent: bool,
     /// Overall timeout, including retries.
-    pub(super) deadline: Duration,
+    pub(super) timeout: Duration,
 }
 
 /// Retry policy for reads. The timeout allows for large lists.
 pub(super) const READ: RetryPolicy =
-    RetryPolicy { repeatable: true, deadline: Duration::from_secs(60) };
+    RetryPolicy { idempotent: true, timeout: Duration::from_secs(60) };
 /// Retry policy for writes. The timeout exceeds etcd's server-side timeout of seven seconds.
 pub(super) const WRITE: RetryPolicy =
-    RetryPolicy { repeatable: false, deadline: Duration::from_secs(10) };
+    RetryPolicy { idempotent: false, timeout: Duration::from_secs(10) };
 
 /// How to handle a failed attempt.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict {
+enum RetryDecision {
     /// Return this error to the caller.
-    Tell(Error),
+    Return(Error),
     /// Fail over and retry.
     FailOver,
 }
 
 impl Endpoints {
-    /// Sends a request, failing over and retrying as `manner` allows.
-    pub(super) async fn ask<Q: Clone, A, F>(
+    /// Sends a request, failing over and retrying as `policy` allows.
+    pub(super) async fn send_with_failover<Q: Clone, A, F>(
         &self,
-        manner: RetryPolicy,
-        query: Q,
+        policy: RetryPolicy,
+        message: Q,
         send: impl Fn(ActiveMember, Request<Q>) -> F,
     ) -> Result<A, Error>
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let deadline = Instant::now() + manner.deadline;
+        let deadline = Instant::now() + policy.timeout;
         let mut failures = 0;
         loop {
-            let turn = self.active();
-            let mut request = Request::new(query.clone());
+            let member = self.active();
+            let mut request = Request::new(message.clone());
             // Makes a member without a leader fail fast instead of holding the request.
             request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-            let answer = self.attempt(&turn, manner, send(turn.clone(), request));
-            let failure = match tokio::time::timeout_at(deadline, answer).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            let response = self.attempt(&member, policy, send(member.clone(), request));
+            let failure = match tokio::time::timeout_at(deadline, response).await {
+                Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(failure)) => failure,
                 Err(_) => return Err(Error::Timeout),
             };
-            if let Verdict::Tell(error) = verdict(&failure, manner.repeatable) {
+            if let RetryDecision::Return(error) = retry_decision(&failure, policy.idempotent) {
                 return Err(error);
             }
             tracing::debug!(%failure, "failing over from a store member");
-            self.fail_over(&turn);
+            self.fail_over(&member);
             failures += 1;
-            if tokio::time::timeout_at(deadline, tokio::time::sleep(self.pause(failures)))
+            if tokio::time::timeout_at(deadline, tokio::time::sleep(self.backoff(failures)))
                 .await
                 .is_err()
             {
@@ -78,54 +78,56 @@ impl Endpoints {
 
     async fn attempt<A>(
         &self,
-        turn: &ActiveMember,
-        manner: RetryPolicy,
-        answer: impl Future<Output = Result<Response<A>, Status>>,
+        member: &ActiveMember,
+        policy: RetryPolicy,
+        response: impl Future<Output = Result<Response<A>, Status>>,
     ) -> Result<Response<A>, Status> {
-        let mut answer = std::pin::pin!(answer);
+        let mut response = std::pin::pin!(response);
         tokio::select! {
             biased;
-            answer = &mut answer => return answer,
-            () = self.over(turn) => {}
+            response = &mut response => return response,
+            () = self.wait_for_failover(member) => {}
         }
         // Another task has failed over from this member. Wait briefly for a write's outcome, which
         // arrives promptly or not at all.
-        let grace = if manner.repeatable { Duration::ZERO } else { FAILOVER_GRACE };
-        let lost = |_| {
+        let grace = if policy.idempotent { Duration::ZERO } else { FAILOVER_GRACE };
+        let connection_lost = |_| {
             Err(Status::from_error(
                 std::io::Error::from(std::io::ErrorKind::ConnectionAborted).into(),
             ))
         };
-        tokio::time::timeout(grace, answer).await.unwrap_or_else(lost)
+        tokio::time::timeout(grace, response).await.unwrap_or_else(connection_lost)
     }
 }
 
-fn verdict(failure: &Status, repeatable: bool) -> Verdict {
+fn retry_decision(failure: &Status, idempotent: bool) -> RetryDecision {
     if was_not_sent(failure) {
-        return Verdict::FailOver;
+        return RetryDecision::FailOver;
     }
     // A status with a source was generated locally: the connection was lost or the response was
     // invalid.
     if failure.source().is_some() {
-        return if repeatable {
-            Verdict::FailOver
+        return if idempotent {
+            RetryDecision::FailOver
         } else {
-            Verdict::Tell(Error::TimeoutConnectionLost)
+            RetryDecision::Return(Error::TimeoutConnectionLost)
         };
     }
-    match error(failure) {
-        Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => Verdict::FailOver,
+    match to_store_error(failure) {
+        Error::NoLeader | Error::NotLeader | Error::NotSupportedForLearner => {
+            RetryDecision::FailOver
+        }
         Error::LeaderChanged
         | Error::Timeout
         | Error::TimeoutLeaderFailure
         | Error::TimeoutConnectionLost
         | Error::TimeoutWaitAppliedIndex
         | Error::Stopped
-            if repeatable =>
+            if idempotent =>
         {
-            Verdict::FailOver
+            RetryDecision::FailOver
         }
-        error => Verdict::Tell(error),
+        error => RetryDecision::Return(error),
     }
 }
 
@@ -136,7 +138,7 @@ fn was_not_sent(failure: &Status) -> bool {
 }
 
 /// Converts a status returned by a member to a store error.
-pub(super) fn error(failure: &Status) -> Error {
+pub(super) fn to_store_error(failure: &Status) -> Error {
     match (Error::from_message(failure.message()), failure.code()) {
         // gRPC rejects an oversized message before the member's own size check runs.
         (Error::Internal(message), Code::ResourceExhausted)
@@ -155,27 +157,27 @@ mod tests {
 
     #[test]
     fn write_is_retried_only_if_it_had_no_effect() {
-        let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+        let rejected = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
         let unreachable = || {
             Status::from_error(
-                tonic::ConnectError(Box::new(std::io::Error::from(refused.kind()))).into(),
+                tonic::ConnectError(Box::new(std::io::Error::from(rejected.kind()))).into(),
             )
         };
         let broken =
             || Status::from_error(std::io::Error::from(std::io::ErrorKind::ConnectionReset).into());
         let status_of = |error: Error| Status::from(error);
-        let tell = Verdict::Tell;
+        let returned = RetryDecision::Return;
         for (failure, change, read) in [
-            (unreachable(), Verdict::FailOver, Verdict::FailOver),
-            (status_of(Error::NoLeader), Verdict::FailOver, Verdict::FailOver),
-            (broken(), tell(Error::TimeoutConnectionLost), Verdict::FailOver),
-            (status_of(Error::Timeout), tell(Error::Timeout), Verdict::FailOver),
-            (status_of(Error::Stopped), tell(Error::Stopped), Verdict::FailOver),
-            (status_of(Error::Compacted), tell(Error::Compacted), tell(Error::Compacted)),
-            (status_of(Error::NoSpace), tell(Error::NoSpace), tell(Error::NoSpace)),
+            (unreachable(), RetryDecision::FailOver, RetryDecision::FailOver),
+            (status_of(Error::NoLeader), RetryDecision::FailOver, RetryDecision::FailOver),
+            (broken(), returned(Error::TimeoutConnectionLost), RetryDecision::FailOver),
+            (status_of(Error::Timeout), returned(Error::Timeout), RetryDecision::FailOver),
+            (status_of(Error::Stopped), returned(Error::Stopped), RetryDecision::FailOver),
+            (status_of(Error::Compacted), returned(Error::Compacted), returned(Error::Compacted)),
+            (status_of(Error::NoSpace), returned(Error::NoSpace), returned(Error::NoSpace)),
         ] {
-            assert_eq!(verdict(&failure, false), change, "{failure}");
-            assert_eq!(verdict(&failure, true), read, "{failure}");
+            assert_eq!(retry_decision(&failure, false), change, "{failure}");
+            assert_eq!(retry_decision(&failure, true), read, "{failure}");
         }
     }
 
@@ -184,7 +186,10 @@ mod tests {
         let large = Status::resource_exhausted(
             "grpc: received message larger than max (3000000 vs. 2097152)",
         );
-        assert_eq!(error(&large), Error::RequestTooLarge);
-        assert_eq!(error(&Status::deadline_exceeded("context deadline exceeded")), Error::Timeout);
+        assert_eq!(to_store_error(&large), Error::RequestTooLarge);
+        assert_eq!(
+            to_store_error(&Status::deadline_exceeded("context deadline exceeded")),
+            Error::Timeout
+        );
     }
 }

@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::fail_points::{self, FailPoint};
 use crate::limits::PROPOSAL_TIMEOUT;
 use crate::log_version::LogVersion;
-use crate::metrics::requests::Counted;
+use crate::metrics::requests::GaugeGuard;
 use crate::raft::types::Peer;
 use crate::state::apply::{AppliedProposal, Outcome};
 use crate::state::compact::Throttle;
@@ -215,7 +215,8 @@ impl Handle {
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Error> {
         self.check_admin()?;
         let started_at = Instant::now();
-        let hashed = self.read(false, move |state| state.hashes.of(state, revision)).await?;
+        let hashed =
+            self.read(false, move |state| state.hashes.get_or_compute(state, revision)).await?;
         self.core.metrics.hash.observe(started_at.elapsed().as_secs_f64());
         Ok(pb::HashKvResponse {
             header: Some(self.header(self.revision())),
@@ -263,17 +264,17 @@ impl Handle {
 
     /// Checks that the caller may perform administrative operations.
     pub fn check_admin(&self) -> Result<(), Error> {
-        self.core.state.auth().admin(&self.caller.by_name())
+        self.core.state.auth().check_admin(&self.caller.without_revision())
     }
 
     /// Rejects anonymous callers if auth is enabled.
     pub fn check_authenticated(&self) -> Result<(), Error> {
-        self.core.state.auth().is_known(&self.caller)
+        self.core.state.auth().check_authenticated(&self.caller)
     }
 
     /// Whether the caller may read keys.
     pub fn may_read(&self, key: &bytes::Bytes, range_end: &bytes::Bytes) -> Result<(), Error> {
-        self.core.state.auth().read(&self.caller, key, range_end)
+        self.core.state.auth().authorize_read(&self.caller, key, range_end)
     }
 
     /// Authorizes and creates a watch that the caller drives.
@@ -291,22 +292,24 @@ impl Handle {
         keys: impl FnOnce() -> K,
     ) -> Result<(), Error> {
         let auth = self.core.state.auth();
-        auth.is_known(&self.caller)?;
-        if auth.admin(&self.caller.by_name()).is_ok() {
+        auth.check_authenticated(&self.caller)?;
+        if auth.check_admin(&self.caller.without_revision()).is_ok() {
             return Ok(());
         }
-        keys().into_iter().try_for_each(|key| auth.read(&self.caller, &key, &bytes::Bytes::new()))
+        keys()
+            .into_iter()
+            .try_for_each(|key| auth.authorize_read(&self.caller, &key, &bytes::Bytes::new()))
     }
 
     /// Renewing a lease keeps its keys alive, so it requires write access to all of them.
     pub(super) fn may_renew_lease(&self, id: i64) -> Result<(), Error> {
         let auth = self.core.state.auth();
-        auth.is_known(&self.caller)?;
-        if auth.admin(&self.caller.by_name()).is_ok() {
+        auth.check_authenticated(&self.caller)?;
+        if auth.check_admin(&self.caller.without_revision()).is_ok() {
             return Ok(());
         }
         let keys = self.core.state.lease(id).map(|lease| lease.keys).unwrap_or_default();
-        keys.iter().try_for_each(|key| auth.write(&self.caller, key))
+        keys.iter().try_for_each(|key| auth.authorize_write(&self.caller, key))
     }
 
     /// Whether this member is a learner, which serves only a few RPCs.
@@ -437,7 +440,7 @@ impl Handle {
         operation: Operation,
     ) -> Result<(Outcome, pb::ResponseHeader), Error> {
         quota::check(&self.core, &operation).await?;
-        let by_name = is_cluster_operation(&operation).then(|| self.caller.by_name());
+        let by_name = is_cluster_operation(&operation).then(|| self.caller.without_revision());
         let applied: AppliedProposal =
             propose::submit(&self.core, by_name.as_ref().unwrap_or(&self.caller), operation)
                 .await?;
@@ -491,7 +494,7 @@ impl Handle {
             return read(&self.core.state);
         }
         let state = self.core.state.clone();
-        let in_progress = Counted::new(&self.core.metrics.reads);
+        let in_progress = GaugeGuard::new(&self.core.metrics.reads);
         let read = move || {
             let result = read(&state);
             drop(in_progress);

@@ -100,7 +100,8 @@ pub async fn refuse_wiped(options: &Options) -> Result<(), StartError> {
     {
         return Ok(());
     }
-    let connector = Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?;
+    let connector =
+        Connector::with_source_address(options.peer_tls.as_ref(), options.peer_address)?;
     let member = fetch_identity(options, connector.clone()).await?.member_id;
     let others = options.initial_cluster.iter().filter(|(name, _)| *name != options.name);
     let has_started = futures::future::join_all(others.map(|(_, url)| {

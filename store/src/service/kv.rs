@@ -15,7 +15,7 @@ use super::{propose, read_index};
 use crate::auth::{Auth, Caller};
 use crate::error::Error;
 use crate::kv::{Kv, Leadership};
-use crate::metrics::requests::Served;
+use crate::metrics::requests::RequestMetrics;
 use crate::mvcc::check;
 use crate::raft::engine::Indexes;
 use crate::state::apply::Outcome;
@@ -49,7 +49,7 @@ fn read_authorized<T>(
 }
 
 impl Handle {
-    pub(crate) fn request_metrics(&self) -> &Served {
+    pub(crate) fn request_metrics(&self) -> &RequestMetrics {
         &self.core.metrics.served
     }
 
@@ -82,7 +82,7 @@ impl Handle {
         let read = move |state: &State| {
             read_authorized(
                 state,
-                |auth| auth.read(&caller, &request.key, &request.range_end),
+                |auth| auth.authorize_read(&caller, &request.key, &request.range_end),
                 || read(state, &request),
             )
         };
@@ -131,7 +131,7 @@ impl Kv for Handle {
             let read = move |state: &State| {
                 read_authorized(
                     state,
-                    |auth| auth.txn(&caller, &request),
+                    |auth| auth.authorize_txn(&caller, &request),
                     || state.read_only_txn(&request),
                 )
             };
@@ -350,7 +350,7 @@ mod tests {
         ]);
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         let caller = Caller::User { name: "u".into(), revision: None };
-        let authorize = |auth: &Auth| auth.read(&caller, &"k".into(), &"".into());
+        let authorize = |auth: &Auth| auth.authorize_read(&caller, &"k".into(), &"".into());
         assert_eq!(read_authorized(&state, authorize, || Ok(())), Ok(()));
         let revoke = pb::AuthUserRevokeRoleRequest { name: "u".into(), role: "reader".into() };
         let revoke_during_read = || {

@@ -208,7 +208,7 @@ pub async fn change_as_leader(
             };
             let promoted = promoted.await;
             if promoted != Err(Error::NotLeader) {
-                core.metrics.promotions.note(&promoted);
+                core.metrics.promotions.record(&promoted);
             }
             promoted
         }
@@ -348,7 +348,7 @@ pub async fn run(core: Arc<Core>) {
         }
         for id in inactive {
             tracing::warn!(remote_peer_id = format!("{id:x}"), "peer became inactive");
-            core.metrics.peers.lost(core.member_id, id);
+            core.metrics.peers.record_disconnect(core.member_id, id);
         }
         if pending_change(&core).is_some()
             && let Err(error) = apply_pending_change(&core).await

@@ -87,7 +87,7 @@ pub async fn serve(options: &Options) -> Result<Vec<String>, StartError> {
             what: "cannot listen for peers".to_owned(),
             source,
         })?;
-        let callers = tls::Callers {
+        let callers = tls::AcceptPolicy {
             kind: "peer",
             are_members: true,
             from_their_address,
@@ -135,7 +135,7 @@ async fn only_grpc(accepted: io::Result<Connection>) -> Option<Connection> {
     let mut start = [0; HTTP2.len()];
     tokio::time::timeout(CONNECTION_TIMEOUT, connection.read_exact(&mut start)).await.ok()?.ok()?;
     if start == HTTP2 {
-        return Some(connection.after(&start));
+        return Some(connection.with_prefix(&start));
     }
     tokio::time::sleep(REJECTION_DELAY).await;
     None

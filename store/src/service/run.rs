@@ -113,7 +113,7 @@ fn serve_peers(
             PeerSource::Socket(bound, config) => {
                 let from_their_address =
                     core.options.peer_tls.as_ref().is_some_and(|files| files.from_their_address);
-                let callers = tls::Callers {
+                let callers = tls::AcceptPolicy {
                     kind: "peer",
                     are_members: true,
                     from_their_address,
@@ -218,7 +218,7 @@ async fn watch_leader(core: Arc<Core>, raft: Engine) {
             let before =
                 core.leadership.borrow().leader_id.filter(|before| *before != core.member_id);
             if let (Some(lost), None) = (before, leader_id) {
-                core.metrics.peers.lost(core.member_id, lost);
+                core.metrics.peers.record_disconnect(core.member_id, lost);
             }
             core.leadership
                 .send_if_modified(|current| std::mem::replace(current, latest) != latest);

@@ -24,7 +24,7 @@ use super::{force_new_cluster, join};
 use crate::address::{Address, EndpointUrl};
 use crate::auth::tokens::Tokens;
 use crate::backup::WalMirror;
-use crate::etcd::Serves;
+use crate::etcd::Protocols;
 use crate::kv::Leadership;
 use crate::log_version::TooOld;
 use crate::metrics::Metrics;
@@ -176,7 +176,10 @@ impl Service {
         };
         let dependencies = Dependencies {
             log: None,
-            connector: Connector::calling_from(options.peer_tls.as_ref(), options.peer_address)?,
+            connector: Connector::with_source_address(
+                options.peer_tls.as_ref(),
+                options.peer_address,
+            )?,
             peers: listeners.peers.into_iter().map(peer_source).collect(),
             client_address: listeners.client_address,
         };
@@ -196,7 +199,7 @@ impl Service {
         let Environment { log, dial, peers } = environment;
         let dependencies = Dependencies {
             log: Some(log),
-            connector: Connector::over(dial),
+            connector: Connector::with_transport(dial),
             peers: vec![PeerSource::Streams(peers)],
             client_address: Address::Port("0.0.0.0:0".to_owned()),
         };
@@ -231,7 +234,8 @@ async fn start_member(
     super::quarantine::check(&options)?;
     if identity::read(&options.data_dir)?.is_none() {
         let options = options.clone();
-        let migrated = crate::blocking::run(move || crate::backup::take_over(&options)).await;
+        let migrated =
+            crate::blocking::run(move || crate::backup::migrate_from_etcd(&options)).await;
         migrated
             .map_err(|error| StartError::Raft(error.to_string()))?
             .map_err(|error| StartError::TakeOver(Box::new(error)))?;
@@ -310,23 +314,26 @@ impl Listeners {
         for url in &options.listen_peer {
             peers.push(PeerListener { socket: bind("peers", &url.address).await?, tls: url.tls });
         }
-        let serves = |urls: &[EndpointUrl], serves: Serves| {
-            urls.iter().map(move |url| (url.clone(), serves)).collect::<Vec<_>>()
+        let protocols = |urls: &[EndpointUrl], protocols: Protocols| {
+            urls.iter().map(move |url| (url.clone(), protocols)).collect::<Vec<_>>()
         };
-        let first =
-            if options.listen_client_http.is_empty() { Serves::Everything } else { Serves::Grpc };
+        let first = if options.listen_client_http.is_empty() {
+            Protocols::GrpcAndHttp
+        } else {
+            Protocols::Grpc
+        };
         let requested = [
-            serves(&options.listen_client, first),
-            serves(&options.listen_client_http, Serves::Http),
-            serves(&options.listen_metrics, Serves::Metrics),
+            protocols(&options.listen_client, first),
+            protocols(&options.listen_client_http, Protocols::Http),
+            protocols(&options.listen_metrics, Protocols::Metrics),
         ];
         let mut clients = Vec::new();
-        for ListenerSpec { address, serves, tls, plaintext } in
+        for ListenerSpec { address, protocols, tls, plaintext } in
             merge_listeners(requested.into_iter().flatten())
         {
             let bound = bind("clients", &address).await?;
             let socket = bound.listen().map_err(io("cannot listen for clients"))?;
-            clients.push(crate::etcd::Listener { socket, tls, clear: plaintext, serves });
+            clients.push(crate::etcd::Listener { socket, tls, plaintext, protocols });
         }
         let first = clients
             .first()
@@ -340,18 +347,18 @@ impl Listeners {
 #[derive(Debug, PartialEq, Eq)]
 struct ListenerSpec {
     address: Address,
-    serves: Serves,
+    protocols: Protocols,
     tls: bool,
     plaintext: bool,
 }
 
 /// Merges `http` and `https` URLs on the same port into one listener, as etcd does.
-fn merge_listeners(urls: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<ListenerSpec> {
+fn merge_listeners(urls: impl Iterator<Item = (EndpointUrl, Protocols)>) -> Vec<ListenerSpec> {
     let mut listeners: Vec<ListenerSpec> = Vec::new();
-    for (EndpointUrl { address, tls }, serves) in urls {
+    for (EndpointUrl { address, tls }, protocols) in urls {
         let same = listeners
             .iter_mut()
-            .find(|listener| listener.address == address && listener.serves == serves);
+            .find(|listener| listener.address == address && listener.protocols == protocols);
         match same.filter(|listener| {
             matches!(listener.address, Address::Port(_))
                 && listener.tls != tls
@@ -361,7 +368,7 @@ fn merge_listeners(urls: impl Iterator<Item = (EndpointUrl, Serves)>) -> Vec<Lis
                 listener.tls = true;
                 listener.plaintext = true;
             }
-            None => listeners.push(ListenerSpec { address, serves, tls, plaintext: !tls }),
+            None => listeners.push(ListenerSpec { address, protocols, tls, plaintext: !tls }),
         }
     }
     listeners
@@ -521,7 +528,7 @@ fn open_wal_mirror(
         };
         let applied = state.applied().0.map_or(0, |applied| applied.index + 1);
         let completed =
-            wal_mirror.complete(log.first_index(), applied, |from, upto| log.read(from, upto));
+            wal_mirror.backfill(log.first_index(), applied, |from, upto| log.read(from, upto));
         if completed.is_err() {
             wal_mirror.remove();
             return completed.map(|()| None);
@@ -573,11 +580,11 @@ mod tests {
     #[test]
     fn tls_and_plaintext_urls_on_one_port_share_a_listener() {
         let url = |port: &str, tls| {
-            (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Serves::Everything)
+            (EndpointUrl { address: Address::Port(port.to_owned()), tls }, Protocols::GrpcAndHttp)
         };
         let transports = |port: &str, tls, plaintext| ListenerSpec {
             address: Address::Port(port.to_owned()),
-            serves: Serves::Everything,
+            protocols: Protocols::GrpcAndHttp,
             tls,
             plaintext,
         };

@@ -43,28 +43,28 @@ async fn handle_request(request: Request<Incoming>) -> Result<Response<Full<Byte
         // Substitute an invalid failpoint term for an unreadable body, so that a PUT fails.
         Err(_) => "?".to_owned(),
     };
-    let (status, said) = route(&head.method, head.uri.path().trim_start_matches('/'), &text);
-    let mut response = Response::new(Full::new(said.into()));
+    let (status, message) = route(&head.method, head.uri.path().trim_start_matches('/'), &text);
+    let mut response = Response::new(Full::new(message.into()));
     *response.status_mut() = status;
     Ok(response)
 }
 
 fn route(method: &Method, name: &str, text: &str) -> (StatusCode, String) {
-    let done = |done: Result<(), String>| match done {
+    let respond = |result: Result<(), String>| match result {
         Ok(()) => (StatusCode::NO_CONTENT, String::new()),
-        Err(why) => (StatusCode::BAD_REQUEST, format!("{why}\n")),
+        Err(reason) => (StatusCode::BAD_REQUEST, format!("{reason}\n")),
     };
     match *method {
         Method::GET if name.is_empty() => {
             (StatusCode::OK, list().map(|(name, term)| format!("{name}={term}\n")).collect())
         }
-        Method::GET => match list().find(|(known, _)| *known == name) {
+        Method::GET => match list().find(|(candidate, _)| *candidate == name) {
             Some((_, term)) => (StatusCode::OK, format!("{term}\n")),
             None => (StatusCode::NOT_FOUND, format!("there is no fail point {name}\n")),
         },
-        Method::PUT if name == "failpoints" => done(set_all(text)),
-        Method::PUT => done(set(name, text)),
-        Method::DELETE => done(set(name, "off")),
+        Method::PUT if name == "failpoints" => respond(set_all(text)),
+        Method::PUT => respond(set(name, text)),
+        Method::DELETE => respond(set(name, "off")),
         _ => (
             StatusCode::METHOD_NOT_ALLOWED,
             "use GET to read, PUT to set and DELETE to clear a failpoint\n".to_owned(),

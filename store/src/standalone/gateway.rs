@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 /// Timeout for connecting to a member, after which the next member is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Backoff after a failed `accept`, which usually means that file descriptors are exhausted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A TCP proxy that forwards connections to the members of a cluster, round-robin.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct Members {
     addresses: Vec<String>,
     failed: Mutex<Vec<Option<Instant>>>,
     delay: Duration,
-    turn: AtomicUsize,
+    rotation: AtomicUsize,
 }
 
 impl Members {
@@ -60,14 +60,14 @@ impl Members {
         };
         let addresses: Vec<String> = endpoints.iter().map(address).collect();
         let failed = Mutex::new(vec![None; addresses.len()]);
-        Self { addresses, failed, delay, turn: AtomicUsize::new(0) }
+        Self { addresses, failed, delay, rotation: AtomicUsize::new(0) }
     }
 
     /// Tries the members one at a time and returns the first successful connection.
     async fn connect(&self) -> io::Result<TcpStream> {
-        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
-        let order = order(&self.failed.lock(), turn, Instant::now(), self.delay);
-        let mut last = io::Error::from(io::ErrorKind::NotFound);
+        let rotation = self.rotation.fetch_add(1, Ordering::Relaxed);
+        let order = order(&self.failed.lock(), rotation, Instant::now(), self.delay);
+        let mut last_error = io::Error::from(io::ErrorKind::NotFound);
         for member in order {
             let address = &self.addresses[member];
             let connected =
@@ -82,11 +82,11 @@ impl Members {
                         %error,
                         "deactivated endpoint due to connection failure",
                     );
-                    last = error;
+                    last_error = error;
                 }
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     fn record_result(&self, member: usize, failed: bool) {
@@ -96,10 +96,10 @@ impl Members {
 
 /// Returns the order in which to try the members: round-robin, except that members that failed less
 /// than `delay` ago come last.
-fn order(failed: &[Option<Instant>], turn: usize, now: Instant, delay: Duration) -> Vec<usize> {
+fn order(failed: &[Option<Instant>], rotation: usize, now: Instant, delay: Duration) -> Vec<usize> {
     let members = failed.len();
     let mut order: Vec<usize> =
-        (0..members).map(|step| (turn % members + step) % members).collect();
+        (0..members).map(|step| (rotation % members + step) % members).collect();
     order.sort_by_key(|member| {
         failed[*member].is_some_and(|since| now.saturating_duration_since(since) < delay)
     });
@@ -116,7 +116,7 @@ async fn serve(listener: TcpListener, members: Members, cancel: CancellationToke
         };
         match accepted {
             Ok((client, _)) => drop(tokio::spawn(forward(client, members.clone(), cancel.clone()))),
-            Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+            Err(_) => tokio::time::sleep(ACCEPT_RETRY_DELAY).await,
         }
     }
 }
@@ -162,8 +162,8 @@ mod tests {
     #[tokio::test]
     async fn gateway_skips_unreachable_members() {
         let member = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-        let endpoints = [format!("http://{gone}"), member.local_addr().unwrap().to_string()];
+        let unreachable = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+        let endpoints = [format!("http://{unreachable}"), member.local_addr().unwrap().to_string()];
         tokio::spawn(async move {
             while let Ok((mut client, _)) = member.accept().await {
                 let mut received = [0; 4];
@@ -182,9 +182,9 @@ mod tests {
         for _ in 0..3 {
             let mut client = TcpStream::connect(address).await.unwrap();
             client.write_all(b"ping").await.unwrap();
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).await.unwrap();
-            assert_eq!(answer, b"ping");
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
+            assert_eq!(response, b"ping");
         }
         cancel.cancel();
         serving.await.unwrap();

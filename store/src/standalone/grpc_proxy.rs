@@ -34,7 +34,7 @@ impl GrpcProxy {
         ready();
         tokio::select! {
             () = relay.serve(cancel) => {}
-            () = remote.follow_members(self.sync_interval, &self.files), if !self.sync_interval.is_zero() => {}
+            () = remote.sync_members(self.sync_interval, &self.files), if !self.sync_interval.is_zero() => {}
         }
         Ok(())
     }

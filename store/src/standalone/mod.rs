@@ -31,11 +31,11 @@ impl Discovery {
             tracing::warn!("discovery token ignored since a cluster has already been initialized");
             return Ok(());
         }
-        let own = identity::for_new_cluster(options)?.member_id;
+        let member_id = identity::for_new_cluster(options)?.member_id;
         let members: Vec<String> =
             options.initial_cluster.iter().map(|(name, url)| format!("{name}={url}")).collect();
         let remote = Remote::new(&self.urls, &self.files).context("--discovery-endpoints")?;
-        let cluster = remote.discover(&self.token, own, &members.join(",")).await?;
+        let cluster = remote.discover(&self.token, member_id, &members.join(",")).await?;
         tracing::info!(cluster, "discovery joined cluster successfully");
         let member = |member: &str| {
             member.split_once('=').map(|(name, url)| (name.to_owned(), url.to_owned()))

@@ -50,12 +50,12 @@ impl Writer<'_> {
         }
         match operation {
             Operation::Put(request) => {
-                auth.put(caller, request)?;
+                auth.authorize_put(caller, request)?;
                 self.may_attach(auth, caller, request.lease)
             }
-            Operation::DeleteRange(request) => auth.delete(caller, request),
+            Operation::DeleteRange(request) => auth.authorize_delete(caller, request),
             Operation::Txn(request) => {
-                auth.txn(caller, request)?;
+                auth.authorize_txn(caller, request)?;
                 let mut leases = BTreeSet::new();
                 collect_leases(request, &mut leases);
                 leases.into_iter().try_for_each(|lease| self.may_attach(auth, caller, lease))
@@ -69,7 +69,7 @@ impl Writer<'_> {
             Operation::Alarm(_)
             | Operation::Compact(_)
             | Operation::ClusterVersion(_)
-            | Operation::RaiseLogVersion(_) => auth.admin(caller),
+            | Operation::RaiseLogVersion(_) => auth.check_admin(caller),
             // Authorized when executed, or proposed only by members themselves.
             Operation::Auth(_)
             | Operation::Attributes(_)
@@ -84,9 +84,9 @@ impl Writer<'_> {
             .memory
             .leases
             .get(&lease)
-            .filter(|_| auth.admin(caller).is_err())
+            .filter(|_| auth.check_admin(caller).is_err())
             .map(|lease| &lease.keys);
-        keys.into_iter().flatten().try_for_each(|key| auth.write(caller, key))
+        keys.into_iter().flatten().try_for_each(|key| auth.authorize_write(caller, key))
     }
 
     /// Stores a member's published attributes.
@@ -246,7 +246,7 @@ mod tests {
         );
         assert!(results.iter().all(Result::is_ok), "{results:?}");
         let counts = |token: &str| {
-            store.state.as_ref().unwrap().tokens().read(token, std::time::Instant::now()).is_ok()
+            store.state.as_ref().unwrap().tokens().verify(token, std::time::Instant::now()).is_ok()
         };
         assert_eq!(["before", "other", "after"].map(counts), [false, true, true]);
     }

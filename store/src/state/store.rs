@@ -27,9 +27,9 @@ use super::rocks::Budget;
 use super::shared::SharedResponses;
 use crate::auth::Auth;
 use crate::auth::tokens::Tokens;
-use crate::backup::Hashes;
+use crate::backup::HashCache;
 use crate::error::Error;
-use crate::metrics::changes::Changes;
+use crate::metrics::changes::ChangeMetrics;
 use crate::mvcc::range::KeyRange;
 use crate::raft::types::{Entry, LogId, StoredMembership};
 use crate::service::Divergence;
@@ -84,7 +84,7 @@ pub struct State {
     /// Issues and validates auth tokens.
     tokens: Arc<Tokens>,
     /// Cached history hashes, including those that cannot be recomputed after a compaction.
-    pub(crate) hashes: Hashes,
+    pub(crate) hashes: HashCache,
     /// Fingerprints after the most recent entries.
     pub(super) fingerprints: Mutex<Window>,
     /// Held during a scan for the fingerprints.
@@ -94,7 +94,7 @@ pub struct State {
     /// Serializes physical compactions.
     compaction_lock: Mutex<()>,
     /// Key change metrics since startup.
-    changes: Changes,
+    changes: ChangeMetrics,
     /// Cancelled on a fatal error.
     failed: CancellationToken,
 }
@@ -165,12 +165,12 @@ impl State {
             memory: RwLock::new(memory),
             recent: RwLock::default(),
             shared_responses: SharedResponses::default(),
-            hashes: Hashes::default(),
+            hashes: HashCache::default(),
             fingerprints: Mutex::new(fingerprints),
             scanning: Mutex::new(()),
             divergence: Mutex::default(),
             compaction_lock: Mutex::new(()),
-            changes: Changes::default(),
+            changes: ChangeMetrics::default(),
             failed: CancellationToken::new(),
         })
     }
@@ -223,10 +223,10 @@ impl State {
             (applied, memory.revision, memory.applied.map_or(0, |applied| applied.index), metadata)
         };
         for user in &applied.tokens_over {
-            self.tokens.forget(user.as_deref());
+            self.tokens.invalidate(user.as_deref());
         }
         for (user, token) in &applied.tokens {
-            self.tokens.remember(user, token, std::time::Instant::now());
+            self.tokens.store(user, token, std::time::Instant::now());
         }
         self.record_metrics(&applied.changes);
         let changes: Vec<_> = applied.changes.into_iter().map(Arc::new).collect();
@@ -335,7 +335,7 @@ impl State {
 
     /// Key change metrics since startup.
     #[must_use]
-    pub fn changes(&self) -> &Changes {
+    pub fn changes(&self) -> &ChangeMetrics {
         &self.changes
     }
 

@@ -13,11 +13,11 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, ServerConfig};
 
-use super::names::{Names, anyone};
+use super::names::{NameAllowlist, insecure_verifier};
 use super::revocation::Revocation;
 use super::verifier::Verifier;
 use super::{
-    ClientFiles, ReloadingCert, TlsError, TlsFiles, authorities, client_verifier, server_verifier,
+    ClientFiles, ReloadingCert, TlsError, TlsFiles, client_verifier, load_cas, server_verifier,
 };
 
 pub(crate) type ServerTls = Arc<Reloading<Server>>;
@@ -39,7 +39,8 @@ pub(super) struct Client {
 
 /// The configuration of a client or peer listener.
 pub(crate) fn server_tls(files: &TlsFiles) -> Result<ServerTls, TlsError> {
-    let (files, provider) = (files.clone(), files.provider()?);
+    let provider = files.provider()?;
+    let files = files.clone();
     // The identity reloads separately, so that an invalid certificate does not keep a removed CA
     // trusted.
     let identity = ReloadingCert::new(files.cert.clone(), files.key.clone(), provider.clone())?;
@@ -47,13 +48,13 @@ pub(crate) fn server_tls(files: &TlsFiles) -> Result<ServerTls, TlsError> {
     let load = move || -> Result<Server, TlsError> {
         let verifier: Option<Arc<dyn ClientCertVerifier>> = match &files.ca {
             Some(ca) => {
-                let (authorities, roots) = authorities(Some(ca))?;
-                let first = client_verifier(&files, &roots, &provider)?;
-                let revocation = Revocation::of(&files, roots, provider.clone());
+                let (ca_certificates, roots) = load_cas(Some(ca))?;
+                let initial_verifier = client_verifier(&files, &roots, &provider)?;
+                let revocation = Revocation::from_files(&files, roots, provider.clone());
                 let verifier: Arc<dyn ClientCertVerifier> = Verifier::<dyn ClientCertVerifier>::new(
-                    authorities,
-                    Names::of(&files),
-                    first,
+                    ca_certificates,
+                    NameAllowlist::from_files(&files),
+                    initial_verifier,
                     revocation,
                 );
                 Some(verifier)
@@ -79,7 +80,7 @@ pub(crate) fn server_tls(files: &TlsFiles) -> Result<ServerTls, TlsError> {
 /// The configuration with which a member connects to its peers.
 pub(super) fn member_tls(files: &TlsFiles) -> Result<ClientTls, TlsError> {
     let pair = files.client.clone().unwrap_or_else(|| (files.cert.clone(), files.key.clone()));
-    outgoing(files.clone(), Some(pair))
+    outgoing_tls(files.clone(), Some(pair))
 }
 
 /// The configuration of a client that is not a member.
@@ -89,21 +90,21 @@ pub(super) fn client_tls(files: &ClientFiles) -> Result<ClientTls, TlsError> {
         trusts_anyone: files.trusts_anyone,
         ..TlsFiles::default()
     };
-    outgoing(trust, files.identity.clone())
+    outgoing_tls(trust, files.identity.clone())
 }
 
 /// Takes the trust and protocol settings from `files`, and the client certificate and key from
 /// `pair`.
-fn outgoing(files: TlsFiles, pair: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
+fn outgoing_tls(files: TlsFiles, pair: Option<(PathBuf, PathBuf)>) -> Result<ClientTls, TlsError> {
     let provider = files.provider()?;
     let paths = pair.iter().flat_map(|(cert, key)| [cert, key]).chain(&files.ca).cloned().collect();
     let identity =
         pair.map(|(cert, key)| ReloadingCert::new(cert, key, provider.clone())).transpose()?;
     let load = move || -> Result<Client, TlsError> {
         let verifier = if files.trusts_anyone {
-            anyone(provider.clone())
+            insecure_verifier(provider.clone())
         } else {
-            server_verifier(files.ca.as_deref(), Names::of(&files), &provider)?
+            server_verifier(files.ca.as_deref(), NameAllowlist::from_files(&files), &provider)?
         };
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&files.versions())?;

@@ -31,7 +31,7 @@ use crate::socket::{Accepted, Listener};
 /// retries.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing an outgoing connection.
-const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// HTTP/2 receive window of a client's stream.
 const CLIENT_STREAM_BYTES: u32 = 1 << 20;
 /// The largest flow control window that HTTP/2 allows.
@@ -73,7 +73,7 @@ impl Dial for Tcp {
 }
 
 async fn connect_from(from: IpAddr, host: &str, port: u16) -> std::io::Result<TcpStream> {
-    let mut last = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
+    let mut last_error = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
     for address in tokio::net::lookup_host((host, port))
         .await?
         .filter(|address| address.is_ipv4() == from.is_ipv4())
@@ -82,35 +82,35 @@ async fn connect_from(from: IpAddr, host: &str, port: u16) -> std::io::Result<Tc
         socket.bind(SocketAddr::new(from, 0))?;
         match socket.connect(address).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// An accepted or opened connection.
 pub struct Connection {
     io: Box<dyn Io>,
-    peer: Option<Arc<str>>,
+    common_name: Option<Arc<str>>,
     monitor: Monitor,
 }
 
 impl Connection {
     /// Wraps a plaintext stream.
     #[must_use]
-    pub fn clear(io: Box<dyn Io>) -> Self {
-        Self { io, peer: None, monitor: Monitor::default() }
+    pub fn plaintext(io: Box<dyn Io>) -> Self {
+        Self { io, common_name: None, monitor: Monitor::default() }
     }
 
     /// Pushes back bytes that were already read, so that they are read again.
     #[must_use]
-    pub(crate) fn after(self, read: &[u8]) -> Self {
-        let before = std::io::Cursor::new(read.to_vec());
-        let peer = self.peer;
+    pub(crate) fn with_prefix(self, read: &[u8]) -> Self {
+        let prefix = std::io::Cursor::new(read.to_vec());
+        let common_name = self.common_name;
         let (read, write) = tokio::io::split(self.io);
         Self {
-            io: Box::new(tokio::io::join(before.chain(read), write)),
-            peer,
+            io: Box::new(tokio::io::join(prefix.chain(read), write)),
+            common_name,
             monitor: self.monitor,
         }
     }
@@ -124,7 +124,7 @@ impl Connection {
     /// The common name of the client's certificate, on an accepted TLS connection.
     #[must_use]
     pub fn common_name(&self) -> Option<Arc<str>> {
-        self.peer.clone()
+        self.common_name.clone()
     }
 }
 
@@ -181,7 +181,7 @@ impl AsyncWrite for Connection {
 
 /// A listener's policy for incoming connections, in addition to certificate verification.
 #[derive(Clone, Copy, Debug)]
-pub struct Callers {
+pub struct AcceptPolicy {
     /// `client` or `peer`, for logging rejected connections.
     pub kind: &'static str,
     /// Whether connections are from members, and need TCP keepalive to detect failures quickly.
@@ -196,7 +196,7 @@ pub struct Callers {
 const HANDSHAKE: u8 = 0x16;
 
 /// The remote end of a connection, before the TLS handshake.
-pub(super) struct Caller {
+pub(super) struct RemoteEnd {
     pub(super) kind: &'static str,
     /// Description of the remote end, for logging.
     pub(super) remote: String,
@@ -208,24 +208,24 @@ pub(super) struct Caller {
 /// `stop` is cancelled or the receiver is dropped. Each handshake runs on its own task, so that a
 /// slow one does not block the others.
 pub fn accept(
-    callers: Callers,
+    policy: AcceptPolicy,
     listener: Listener,
     config: Option<Arc<ServerConfig>>,
     stop: tokio_util::sync::CancellationToken,
 ) -> (mpsc::Receiver<std::io::Result<Connection>>, impl Future<Output = ()> + Send) {
     let fixed = config.map(|config| Arc::new(Reloading::fixed(Server { config, verifier: None })));
-    accept_reloading(callers, listener, fixed, stop)
+    accept_reloading(policy, listener, fixed, stop)
 }
 
 /// Like [`accept`], but follows the CA file, for handshakes and for open connections.
 pub(crate) fn accept_reloading(
-    callers: Callers,
+    policy: AcceptPolicy,
     listener: Listener,
     acceptor: Option<ServerTls>,
     stop: tokio_util::sync::CancellationToken,
 ) -> (mpsc::Receiver<std::io::Result<Connection>>, impl Future<Output = ()> + Send) {
     let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
-    let accepting = async move {
+    let accept_loop = async move {
         loop {
             let accepted = tokio::select! {
                 accepted = listener.accept() => accepted,
@@ -238,72 +238,78 @@ pub(crate) fn accept_reloading(
                 Ok(Accepted::Port(stream)) => {
                     // Nagle's algorithm would delay small responses until the previous ACK.
                     drop(stream.set_nodelay(true));
-                    if callers.are_members {
+                    if policy.are_members {
                         crate::socket::enable_keepalive(&stream);
                     }
                     let remote = stream.peer_addr().ok().map(crate::socket::canonical_address);
                     let address =
-                        remote.filter(|_| callers.from_their_address).map(|remote| remote.ip());
+                        remote.filter(|_| policy.from_their_address).map(|remote| remote.ip());
                     let remote = remote.map(|remote| remote.to_string()).unwrap_or_default();
-                    let caller = Caller { kind: callers.kind, remote, address };
+                    let remote_end = RemoteEnd { kind: policy.kind, remote, address };
                     drop(tokio::spawn(async move {
                         let acceptor = match acceptor {
-                            Some(_) if callers.may_be_clear && !wants_tls(&stream).await => None,
+                            Some(_) if policy.may_be_clear && !starts_with_tls(&stream).await => {
+                                None
+                            }
                             acceptor => acceptor,
                         };
-                        handshake(stream, caller, acceptor, sender).await;
+                        handshake(stream, remote_end, acceptor, sender).await;
                     }));
                 }
                 Ok(Accepted::File(stream)) => {
-                    let caller =
-                        Caller { kind: callers.kind, remote: process(&stream), address: None };
-                    drop(tokio::spawn(handshake(stream, caller, acceptor, sender)));
+                    let remote_end = RemoteEnd {
+                        kind: policy.kind,
+                        remote: describe_unix_peer(&stream),
+                        address: None,
+                    };
+                    drop(tokio::spawn(handshake(stream, remote_end, acceptor, sender)));
                 }
                 // Out of file descriptors, or the connection was aborted: back off.
                 Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
-    (receiver, accepting)
+    (receiver, accept_loop)
 }
 
 /// Whether the connection starts with a TLS handshake. Also true if no data arrives, so that the
 /// handshake handles the failure.
-async fn wants_tls(stream: &TcpStream) -> bool {
+async fn starts_with_tls(stream: &TcpStream) -> bool {
     let mut first = [0];
-    let seen = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await;
-    !matches!(seen, Ok(Ok(1))) || first == [HANDSHAKE]
+    let peeked = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)).await;
+    !matches!(peeked, Ok(Ok(1))) || first == [HANDSHAKE]
 }
 
 /// Describes the remote end of a Unix socket by PID and UID, since it has no address.
-fn process(stream: &UnixStream) -> String {
-    let Ok(other) = stream.peer_cred() else { return String::new() };
-    let process =
-        other.pid().map_or_else(|| "a process".to_owned(), |process| format!("process {process}"));
-    format!("{process} of user {}", other.uid())
+fn describe_unix_peer(stream: &UnixStream) -> String {
+    let Ok(credentials) = stream.peer_cred() else { return String::new() };
+    let process = credentials
+        .pid()
+        .map_or_else(|| "a process".to_owned(), |process| format!("process {process}"));
+    format!("{process} of user {}", credentials.uid())
 }
 
 pub(super) async fn handshake<S: Io + 'static>(
     stream: S,
-    caller: Caller,
+    remote_end: RemoteEnd,
     acceptor: Option<ServerTls>,
     sender: mpsc::Sender<std::io::Result<Connection>>,
 ) {
     let connection = match acceptor {
-        None => Connection::clear(Box::new(stream)),
+        None => Connection::plaintext(Box::new(stream)),
         Some(acceptor) => match tokio::time::timeout(
             HANDSHAKE_TIMEOUT,
-            accept_tls(stream, caller.address, acceptor),
+            accept_tls(stream, remote_end.address, acceptor),
         )
         .await
         {
             Ok(Ok(connection)) => connection,
             Ok(Err(error)) => {
                 tracing::warn!(
-                    remote_addr = caller.remote,
-                    error,
+                    remote_addr = remote_end.remote,
+                    error = format!("{error:#}"),
                     "rejected connection on {} endpoint",
-                    caller.kind
+                    remote_end.kind
                 );
                 return;
             }
@@ -318,23 +324,25 @@ async fn accept_tls<S: Io + 'static>(
     stream: S,
     address: Option<IpAddr>,
     tls: ServerTls,
-) -> Result<Connection, String> {
-    let used = tls.now();
-    let acceptor = TlsAcceptor::from(used.config.clone());
-    let stream =
-        acceptor.accept(stream).await.map_err(|error| super::names::handshake_error(&error))?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    if let Some((certificate, address)) = shown.zip(address) {
-        super::names::SubjectAltNames::of(certificate).may_come_from(address).await?;
+) -> anyhow::Result<Connection> {
+    let config = tls.now();
+    let acceptor = TlsAcceptor::from(config.config.clone());
+    let stream = acceptor
+        .accept(stream)
+        .await
+        .map_err(|error| anyhow::Error::msg(super::names::handshake_error(&error)))?;
+    let client_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    if let Some((certificate, address)) = client_certificate.zip(address) {
+        super::names::SubjectAltNames::from_certificate(certificate).check_address(address).await?;
     }
-    let peer = shown.and_then(super::names::common_name).map(Arc::from);
-    let (io, monitor) = Monitor::start(tls, used, stream.into(), |server, leaf, others, time| {
-        server
-            .verifier
-            .as_ref()
-            .is_none_or(|verifier| verifier.verify_client_cert(leaf, others, time).is_ok())
-    });
-    Ok(Connection { io, peer, monitor })
+    let common_name = client_certificate.and_then(super::names::common_name).map(Arc::from);
+    let (io, monitor) =
+        Monitor::start(tls, config, stream.into(), |server, leaf, intermediates, time| {
+            server.verifier.as_ref().is_none_or(|verifier| {
+                verifier.verify_client_cert(leaf, intermediates, time).is_ok()
+            })
+        });
+    Ok(Connection { io, common_name, monitor })
 }
 
 /// Opens connections to peers.
@@ -347,11 +355,11 @@ pub struct Connector {
 impl Connector {
     /// Creates a connector that uses TLS if `files` is set, and plaintext (for tests) otherwise.
     pub fn new(files: Option<&TlsFiles>) -> Result<Self, TlsError> {
-        Self::calling_from(files, None)
+        Self::with_source_address(files, None)
     }
 
     /// Like [`Self::new`], with an optional source address.
-    pub fn calling_from(
+    pub fn with_source_address(
         files: Option<&TlsFiles>,
         address: Option<IpAddr>,
     ) -> Result<Self, TlsError> {
@@ -365,7 +373,7 @@ impl Connector {
 
     /// Creates a plaintext connector over a custom transport.
     #[must_use]
-    pub fn over(dial: Arc<dyn Dial>) -> Self {
+    pub fn with_transport(dial: Arc<dyn Dial>) -> Self {
         Self { config: None, dial }
     }
 
@@ -377,7 +385,7 @@ impl Connector {
     /// Opens a connection to `url`, with a timeout.
     pub async fn connect(&self, url: &str) -> std::io::Result<Connection> {
         let (endpoint, target) = endpoint(url);
-        within_time(open(endpoint.uri().clone(), target, self.clone())).await
+        with_connect_timeout(open(endpoint.uri().clone(), target, self.clone())).await
     }
 
     /// Returns a gRPC channel to a peer that connects lazily and reconnects after failures.
@@ -407,7 +415,7 @@ impl Connector {
 }
 
 fn endpoint(url: &str) -> (Endpoint, Target) {
-    let target = Target::of(url);
+    let target = Target::from_url(url);
     let address = match &target {
         Target::Port => {
             url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
@@ -434,35 +442,41 @@ enum Target {
 }
 
 impl Target {
-    fn of(url: &str) -> Self {
-        let Ok(place) = url.parse::<EndpointUrl>() else { return Self::Port };
-        let host = place.tls.then(|| place.host().to_owned());
-        match place.address {
+    fn from_url(url: &str) -> Self {
+        let Ok(parsed) = url.parse::<EndpointUrl>() else { return Self::Port };
+        let host = parsed.tls.then(|| parsed.host().to_owned());
+        match parsed.address {
             Address::Port(_) => Self::Port,
             Address::File(path) => Self::File { path, host },
         }
     }
 }
 
-type Opening = Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Connection>>> + Send>>;
+type ConnectFuture = Pin<Box<dyn Future<Output = std::io::Result<TokioIo<Connection>>> + Send>>;
 
 fn tower_connector(
     connector: Connector,
     target: Target,
-) -> impl tower::Service<Uri, Response = TokioIo<Connection>, Error = std::io::Error, Future = Opening>
-+ Send
+) -> impl tower::Service<
+    Uri,
+    Response = TokioIo<Connection>,
+    Error = std::io::Error,
+    Future = ConnectFuture,
+> + Send
 + Clone {
-    tower::service_fn(move |uri: Uri| -> Opening {
+    tower::service_fn(move |uri: Uri| -> ConnectFuture {
         let connector = connector.clone();
         let target = target.clone();
-        Box::pin(async move { within_time(open(uri, target, connector)).await.map(TokioIo::new) })
+        Box::pin(async move {
+            with_connect_timeout(open(uri, target, connector)).await.map(TokioIo::new)
+        })
     })
 }
 
-async fn within_time(
-    opening: impl Future<Output = std::io::Result<Connection>>,
+async fn with_connect_timeout(
+    connecting: impl Future<Output = std::io::Result<Connection>>,
 ) -> std::io::Result<Connection> {
-    tokio::time::timeout(OPENING_TIMEOUT, opening).await.map_err(std::io::Error::from)?
+    tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(std::io::Error::from)?
 }
 
 async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result<Connection> {
@@ -474,14 +488,14 @@ async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result
         Target::File { path, host } => (Box::new(UnixStream::connect(path).await?), host),
     };
     let Some((tls, host)) = connector.config.zip(host) else {
-        return Ok(Connection::clear(stream));
+        return Ok(Connection::plaintext(stream));
     };
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-    let used = tls.now();
-    let stream = TlsConnector::from(used.config.clone()).connect(name.clone(), stream).await?;
+    let config = tls.now();
+    let stream = TlsConnector::from(config.config.clone()).connect(name.clone(), stream).await?;
     let (io, monitor) =
-        Monitor::start(tls, used, stream.into(), move |client, leaf, others, time| {
-            client.verifier.verify_server_cert(leaf, others, &name, &[], time).is_ok()
+        Monitor::start(tls, config, stream.into(), move |client, leaf, intermediates, time| {
+            client.verifier.verify_server_cert(leaf, intermediates, &name, &[], time).is_ok()
         });
-    Ok(Connection { io, peer: None, monitor })
+    Ok(Connection { io, common_name: None, monitor })
 }

@@ -5,35 +5,35 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// A certificate is due for renewal in the last 1/`LAST_PART` of its lifetime.
-const LAST_PART: u64 = 10;
+/// A certificate is due for renewal in the last 1/`RENEWAL_DIVISOR` of its lifetime.
+const RENEWAL_DIVISOR: u64 = 10;
 
 /// A certificate's expiry status: valid, due for renewal or expired.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ExpiryStatus {
     #[default]
-    Good,
-    Late,
-    Over,
+    Valid,
+    RenewalDue,
+    Expired,
 }
 
 /// The times at which a certificate is due for renewal and expires, in seconds since the epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Validity {
-    late: u64,
-    over: u64,
+    renew_at: u64,
+    expires_at: u64,
 }
 
 impl Validity {
     /// An unparsable certificate is treated as never expiring; validating it is left to the remote
     /// side.
-    pub(super) fn of(identity: &CertifiedKey) -> Self {
+    pub(super) fn from_key(identity: &CertifiedKey) -> Self {
         let parsed = identity
             .end_entity_cert()
             .ok()
             .and_then(|certificate| X509Certificate::from_der(certificate).ok());
         let seconds = |time: i64| u64::try_from(time).unwrap_or_default();
-        parsed.map_or(Self { late: u64::MAX, over: u64::MAX }, |(_, parsed)| {
+        parsed.map_or(Self { renew_at: u64::MAX, expires_at: u64::MAX }, |(_, parsed)| {
             let validity = parsed.validity();
             Self::between(
                 seconds(validity.not_before.timestamp()),
@@ -42,15 +42,18 @@ impl Validity {
         })
     }
 
-    fn between(begin: u64, over: u64) -> Self {
-        Self { late: over - over.saturating_sub(begin) / LAST_PART, over }
+    fn between(not_before: u64, expires_at: u64) -> Self {
+        Self {
+            renew_at: expires_at - expires_at.saturating_sub(not_before) / RENEWAL_DIVISOR,
+            expires_at,
+        }
     }
 
-    pub(super) fn age(self, now: UnixTime) -> ExpiryStatus {
+    pub(super) fn status(self, now: UnixTime) -> ExpiryStatus {
         match now.as_secs() {
-            now if now > self.over => ExpiryStatus::Over,
-            now if now >= self.late => ExpiryStatus::Late,
-            _ => ExpiryStatus::Good,
+            now if now > self.expires_at => ExpiryStatus::Expired,
+            now if now >= self.renew_at => ExpiryStatus::RenewalDue,
+            _ => ExpiryStatus::Valid,
         }
     }
 }
@@ -63,17 +66,17 @@ mod tests {
 
     #[test]
     fn certificate_is_due_for_renewal_in_last_tenth_of_lifetime() {
-        let life = Validity::between(1000, 2000);
-        let ages = [1000, 1899, 1900, 2000, 2001]
-            .map(|now| life.age(UnixTime::since_unix_epoch(Duration::from_secs(now))));
+        let validity = Validity::between(1000, 2000);
+        let statuses = [1000, 1899, 1900, 2000, 2001]
+            .map(|now| validity.status(UnixTime::since_unix_epoch(Duration::from_secs(now))));
         assert_eq!(
-            ages,
+            statuses,
             [
-                ExpiryStatus::Good,
-                ExpiryStatus::Good,
-                ExpiryStatus::Late,
-                ExpiryStatus::Late,
-                ExpiryStatus::Over
+                ExpiryStatus::Valid,
+                ExpiryStatus::Valid,
+                ExpiryStatus::RenewalDue,
+                ExpiryStatus::RenewalDue,
+                ExpiryStatus::Expired
             ]
         );
     }

@@ -31,15 +31,21 @@ use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyD
 
 pub(crate) use self::config::{ServerTls, server_tls};
 pub(crate) use self::connection::accept_reloading;
-pub use self::connection::{Callers, Connection, Connector, Dial, Dialing, Io, accept};
-use self::names::Names;
-pub use self::names::{anyone, is_of_suite};
+pub use self::connection::{AcceptPolicy, Connection, Connector, Dial, Dialing, Io, accept};
+use self::names::NameAllowlist;
+pub use self::names::{insecure_verifier, is_suite_name};
 pub use self::reload::ReloadingCert;
 use self::verifier::Verifier;
 
 // Alias that keeps the earlier public path working.
 #[doc(hidden)]
 pub use self::reload::ReloadingCert as Fresh;
+
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{
+    AcceptPolicy as Callers, insecure_verifier as anyone, is_suite_name as is_of_suite,
+};
 
 /// The PEM files of a TLS identity, and its trust and protocol settings.
 #[derive(Clone, Debug, Default)]
@@ -80,25 +86,25 @@ impl TlsFiles {
     }
 
     fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
-        let old = (!self.only_tls13).then_some(&rustls::version::TLS12);
-        let new = (!self.only_tls12).then_some(&rustls::version::TLS13);
-        new.into_iter().chain(old).collect()
+        let tls12 = (!self.only_tls13).then_some(&rustls::version::TLS12);
+        let tls13 = (!self.only_tls12).then_some(&rustls::version::TLS13);
+        tls13.into_iter().chain(tls12).collect()
     }
 
     fn provider(&self) -> Result<Arc<CryptoProvider>, TlsError> {
         let mut provider = rustls::crypto::ring::default_provider();
         if !self.cipher_suites.is_empty() {
-            let all = provider.cipher_suites.clone();
-            let known = |name: &String| {
-                all.iter().find(|suite| names::is_of_suite(name, suite.suite())).copied()
+            let supported = provider.cipher_suites.clone();
+            let find_suite = |name: &String| {
+                supported.iter().find(|suite| names::is_suite_name(name, suite.suite())).copied()
             };
-            let wanted = self
+            let selected = self
                 .cipher_suites
                 .iter()
-                .map(|name| known(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
-            provider.cipher_suites = wanted.collect::<Result<_, _>>()?;
+                .map(|name| find_suite(name).ok_or_else(|| TlsError::CipherSuite(name.clone())));
+            provider.cipher_suites = selected.collect::<Result<_, _>>()?;
             // As in etcd, the list only applies to TLS 1.2; TLS 1.3 suites are not configurable.
-            provider.cipher_suites.extend(all.iter().filter(|suite| suite.tls13().is_some()));
+            provider.cipher_suites.extend(supported.iter().filter(|suite| suite.tls13().is_some()));
         }
         Ok(Arc::new(provider))
     }
@@ -143,38 +149,38 @@ pub enum TlsError {
     File(#[from] std::io::Error),
 }
 
-fn pem(path: &Path) -> impl Fn(rustls_pki_types::pem::Error) -> TlsError {
+fn pem_error(path: &Path) -> impl Fn(rustls_pki_types::pem::Error) -> TlsError {
     let path = path.to_owned();
     move |source| TlsError::Pem { path: path.clone(), source }
 }
 
 /// Returns the common name of the first certificate in a file, which members use as the user name.
 pub fn common_name(cert: &Path) -> Result<Option<String>, TlsError> {
-    Ok(certificates(cert)?.first().and_then(names::common_name))
+    Ok(load_certificates(cert)?.first().and_then(names::common_name))
 }
 
 type Chain = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-fn chain(cert: &Path, key: &Path) -> Result<Chain, TlsError> {
-    let private = PrivateKeyDer::from_pem_file(key).map_err(pem(key))?;
-    Ok((certificates(cert)?, private))
+fn load_chain(cert: &Path, key: &Path) -> Result<Chain, TlsError> {
+    let private = PrivateKeyDer::from_pem_file(key).map_err(pem_error(key))?;
+    Ok((load_certificates(cert)?, private))
 }
 
-fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     CertificateDer::pem_file_iter(path)
-        .map_err(pem(path))?
+        .map_err(pem_error(path))?
         .collect::<Result<_, _>>()
-        .map_err(pem(path))
+        .map_err(pem_error(path))
 }
 
 /// Loads a CA bundle as certificates and as a root store. Without a path, the store holds the
 /// system's roots.
-fn authorities(
+fn load_cas(
     path: Option<&Path>,
 ) -> Result<(Vec<CertificateDer<'static>>, Arc<RootCertStore>), TlsError> {
     let mut roots = RootCertStore::empty();
     let certificates = match path {
-        Some(path) => certificates(path)?,
+        Some(path) => load_certificates(path)?,
         None => {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             vec![]
@@ -189,28 +195,28 @@ fn authorities(
 /// Builds the verifier of server certificates.
 fn server_verifier(
     ca: Option<&Path>,
-    names: Names,
+    names: NameAllowlist,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let (authorities, roots) = authorities(ca)?;
+    let (ca_certificates, roots) = load_cas(ca)?;
     let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone()).build()?;
-    Ok(Verifier::<dyn ServerCertVerifier>::new(authorities, names, verifier, None))
+    Ok(Verifier::<dyn ServerCertVerifier>::new(ca_certificates, names, verifier, None))
 }
 
-fn revoked(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+fn load_crls(files: &TlsFiles) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     let Some(path) = &files.revoked else {
         return Ok(vec![]);
     };
     let content = std::fs::read(path)?;
     // etcd accepts both DER and PEM. An unparsable CRL must be an error, not an empty list.
-    if !content.windows(PEM_BEGIN.len()).any(|part| part == PEM_BEGIN) {
+    if !content.windows(PEM_BEGIN.len()).any(|window| window == PEM_BEGIN) {
         return Ok(vec![CertificateRevocationListDer::from(content)]);
     }
     let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&content)
         .collect::<Result<_, _>>()
-        .map_err(pem(path))?;
+        .map_err(pem_error(path))?;
     if lists.is_empty() {
-        Err(pem(path)(rustls_pki_types::pem::Error::NoItemsFound))
+        Err(pem_error(path)(rustls_pki_types::pem::Error::NoItemsFound))
     } else {
         Ok(lists)
     }
@@ -226,7 +232,7 @@ fn client_verifier(
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
     let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone());
-    Ok(builder.with_crls(revoked(files)?).allow_unknown_revocation_status().build()?)
+    Ok(builder.with_crls(load_crls(files)?).allow_unknown_revocation_status().build()?)
 }
 
 /// Builds the TLS configuration of a client or peer listener, with the CAs that the file holds at

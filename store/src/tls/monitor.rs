@@ -22,37 +22,37 @@ const GRACE: Duration = Duration::from_secs(1);
 pub(super) struct Monitor(Arc<AtomicBool>);
 
 impl Monitor {
-    /// Monitors a connection whose handshake used the configuration `used`. `trusts` gets the leaf,
-    /// the intermediates and the time of the handshake: as in etcd, a connection may outlive its
-    /// certificate.
+    /// Monitors a connection whose handshake used the configuration `config`. `trusts` gets the
+    /// leaf, the intermediates and the time of the handshake: as in etcd, a connection may outlive
+    /// its certificate.
     pub(super) fn start<T: Send + Sync + 'static>(
         tls: Arc<Reloading<T>>,
-        mut used: Arc<T>,
+        mut config: Arc<T>,
         stream: tokio_rustls::TlsStream<impl Io + 'static>,
         trusts: impl Fn(&T, &CertificateDer<'static>, &[CertificateDer<'static>], UnixTime) -> bool
         + Send
         + 'static,
     ) -> (Box<dyn Io>, Self) {
-        let Some((leaf, others)) =
+        let Some((leaf, intermediates)) =
             stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first)
         else {
             return (Box::new(stream), Self::default());
         };
         let leaf = leaf.clone();
-        let others = others.to_vec();
-        let opened = UnixTime::now();
+        let intermediates = intermediates.to_vec();
+        let handshake_time = UnixTime::now();
         let state = Arc::new(AtomicBool::default());
         let shared = state.clone();
         let stream = Interruptible::new(stream, async move {
             loop {
                 tokio::time::sleep(POLL).await;
                 let current = tls.recent();
-                if Arc::ptr_eq(&current, &used) {
+                if Arc::ptr_eq(&current, &config) {
                     continue;
                 }
-                used = current;
+                config = current;
                 shared.store(true, Ordering::Relaxed);
-                if !trusts(used.as_ref(), &leaf, &others, opened) {
+                if !trusts(config.as_ref(), &leaf, &intermediates, handshake_time) {
                     break;
                 }
             }

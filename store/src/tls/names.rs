@@ -15,11 +15,11 @@ use super::TlsFiles;
 
 /// Whether `name` is Go's name for `suite`, as used in flags.
 #[must_use]
-pub fn is_of_suite(name: &str, suite: CipherSuite) -> bool {
-    let own = format!("{suite:?}").replace("TLS13_", "TLS_");
+pub fn is_suite_name(name: &str, suite: CipherSuite) -> bool {
+    let go_name = format!("{suite:?}").replace("TLS13_", "TLS_");
     // The two ChaCha20 suites also have an alias without `_SHA256`.
-    own == name
-        || (name.ends_with("CHACHA20_POLY1305") && own.strip_suffix("_SHA256") == Some(name))
+    go_name == name
+        || (name.ends_with("CHACHA20_POLY1305") && go_name.strip_suffix("_SHA256") == Some(name))
 }
 
 /// The common name in a certificate's subject. If there are several, the last is used, which is the
@@ -50,8 +50,8 @@ pub(super) fn handshake_error(error: &std::io::Error) -> String {
 /// Converts an alert name such as `BadCertificate` to `bad certificate`.
 fn alert_text(name: &str) -> String {
     let mut text = String::new();
-    for (at, character) in name.char_indices() {
-        if character.is_uppercase() && at > 0 {
+    for (index, character) in name.char_indices() {
+        if character.is_uppercase() && index > 0 {
             text.push(' ');
         }
         text.extend(character.to_lowercase());
@@ -67,23 +67,23 @@ pub(super) struct SubjectAltNames {
 }
 
 impl SubjectAltNames {
-    pub(super) fn of(certificate: &CertificateDer<'_>) -> Self {
-        let mut bearer = Self::default();
-        let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return bearer };
-        let Ok(Some(names)) = parsed.subject_alternative_name() else { return bearer };
+    pub(super) fn from_certificate(certificate: &CertificateDer<'_>) -> Self {
+        let mut sans = Self::default();
+        let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return sans };
+        let Ok(Some(names)) = parsed.subject_alternative_name() else { return sans };
         for name in &names.value.general_names {
             match name {
-                GeneralName::DNSName(name) => bearer.hosts.push((*name).to_owned()),
-                GeneralName::IPAddress(bytes) => bearer.addresses.extend(address(bytes)),
+                GeneralName::DNSName(name) => sans.hosts.push((*name).to_owned()),
+                GeneralName::IPAddress(bytes) => sans.addresses.extend(address(bytes)),
                 _ => {}
             }
         }
-        bearer
+        sans
     }
 
     /// Checks the remote address against the SANs. Any address is accepted if there are no SANs or
     /// if any SAN is a wildcard. (etcd checks a wildcard SAN with a reverse DNS lookup.)
-    pub(super) async fn may_come_from(&self, address: IpAddr) -> Result<(), String> {
+    pub(super) async fn check_address(&self, address: IpAddr) -> anyhow::Result<()> {
         let address = address.to_canonical();
         let Self { addresses, hosts } = self;
         if addresses.contains(&address)
@@ -93,37 +93,37 @@ impl SubjectAltNames {
             return Ok(());
         }
         if hosts.is_empty() {
-            let known: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            return Err(format!(
+            let valid_addresses: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+            return Err(anyhow::anyhow!(
                 "x509: certificate is valid for {}, not {address}",
-                known.join(", ")
+                valid_addresses.join(", ")
             ));
         }
         for host in hosts {
-            if let Ok(mut found) = tokio::net::lookup_host((host.as_str(), 0)).await
-                && found.any(|found| found.ip().to_canonical() == address)
+            if let Ok(mut resolved) = tokio::net::lookup_host((host.as_str(), 0)).await
+                && resolved.any(|resolved| resolved.ip().to_canonical() == address)
             {
                 return Ok(());
             }
         }
-        Err(format!("tls: \"{address}\" does not match any of DNSNames {hosts:?}"))
+        Err(anyhow::anyhow!("tls: \"{address}\" does not match any of DNSNames {hosts:?}"))
     }
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
-    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
-    four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Allowlist of names for the remote certificate; empty allows any.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Names {
+pub(super) struct NameAllowlist {
     common: Vec<String>,
     hosts: Vec<String>,
 }
 
-impl Names {
-    pub(super) fn of(files: &TlsFiles) -> Self {
+impl NameAllowlist {
+    pub(super) fn from_files(files: &TlsFiles) -> Self {
         Self { common: files.common_names.clone(), hosts: files.host_names.clone() }
     }
 
@@ -161,7 +161,7 @@ fn host_matches(pattern: &str, host: &str) -> bool {
 /// Returns a verifier that accepts any server certificate, checking only that the server holds its
 /// private key.
 #[must_use]
-pub fn anyone(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
+pub fn insecure_verifier(provider: Arc<CryptoProvider>) -> Arc<dyn ServerCertVerifier> {
     Arc::new(InsecureVerifier(provider))
 }
 
@@ -230,9 +230,9 @@ mod tests {
         params.distinguished_name.push(rcgen::DnType::CommonName, "member");
         let certificate = params.self_signed(&key).unwrap();
         let check = |common: &[&str], hosts: &[&str], expected: bool| {
-            let own =
+            let to_strings =
                 |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-            let names = Names { common: own(common), hosts: own(hosts) };
+            let names = NameAllowlist { common: to_strings(common), hosts: to_strings(hosts) };
             assert_eq!(names.allow(certificate.der()), expected, "{names:?}");
         };
         check(&[], &[], true);
@@ -252,7 +252,10 @@ mod tests {
             let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
             let certificate =
                 rcgen::CertificateParams::new(names).unwrap().self_signed(&key).unwrap();
-            SubjectAltNames::of(certificate.der()).may_come_from(from.parse().unwrap()).await
+            SubjectAltNames::from_certificate(certificate.der())
+                .check_address(from.parse().unwrap())
+                .await
+                .map_err(|error| error.to_string())
         };
         assert_eq!(check(&["127.0.0.1"], "127.0.0.1").await, Ok(()));
         assert_eq!(check(&["127.0.0.1"], "::ffff:127.0.0.1").await, Ok(()));
@@ -263,24 +266,24 @@ mod tests {
             Ok(()),
             "the DNS SAN resolves to the remote address"
         );
-        let refused = check(&["127.0.0.1"], "10.0.0.1").await.unwrap_err();
-        assert_eq!(refused, "x509: certificate is valid for 127.0.0.1, not 10.0.0.1");
-        let refused = check(&["localhost"], "10.0.0.1").await.unwrap_err();
-        assert!(refused.contains("does not match any of DNSNames"), "{refused}");
+        let rejected = check(&["127.0.0.1"], "10.0.0.1").await.unwrap_err();
+        assert_eq!(rejected, "x509: certificate is valid for 127.0.0.1, not 10.0.0.1");
+        let rejected = check(&["localhost"], "10.0.0.1").await.unwrap_err();
+        assert!(rejected.contains("does not match any of DNSNames"), "{rejected}");
     }
 
     #[test]
     fn cipher_suite_and_alert_names_match_go() {
         let suites = rustls::crypto::ring::default_provider().cipher_suites;
         let count =
-            |name: &str| suites.iter().filter(|suite| is_of_suite(name, suite.suite())).count();
-        for wanted in [
+            |name: &str| suites.iter().filter(|suite| is_suite_name(name, suite.suite())).count();
+        for suite_name in [
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
             "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
             "TLS_AES_256_GCM_SHA384",
         ] {
-            assert_eq!(count(wanted), 1, "{wanted}");
+            assert_eq!(count(suite_name), 1, "{suite_name}");
         }
         assert_eq!(count("TLS_ECDHE_RSA_WITH_AES_128_GCM"), 0);
         assert_eq!(alert_text("BadCertificate"), "bad certificate");

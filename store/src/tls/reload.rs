@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::UnixTime;
 
 use super::expiry::{ExpiryStatus, Validity};
-use super::{TlsError, chain};
+use super::{TlsError, load_chain};
 
 /// A server or client certificate chain and key, whose files are checked for changes at each
 /// handshake.
@@ -22,7 +22,7 @@ pub struct ReloadingCert {
     cert: PathBuf,
     loaded: Reloading<(Arc<CertifiedKey>, Validity)>,
     /// Expiry status at the last handshake.
-    age: Mutex<ExpiryStatus>,
+    status: Mutex<ExpiryStatus>,
 }
 
 impl ReloadingCert {
@@ -35,25 +35,25 @@ impl ReloadingCert {
         let file = cert.clone();
         let loaded =
             Reloading::new(vec![cert.clone(), key.clone()], move || read(&file, &key, &provider))?;
-        Ok(Arc::new(Self { cert, loaded, age: Mutex::default() }))
+        Ok(Arc::new(Self { cert, loaded, status: Mutex::default() }))
     }
 
     /// Returns the current chain and key, reloading them if the files changed. Keeps the previous
     /// pair if the new chain and key are invalid or do not match, e.g. when only one file has been
     /// updated so far.
     #[must_use]
-    pub fn now(&self) -> Arc<CertifiedKey> {
+    pub fn current(&self) -> Arc<CertifiedKey> {
         let loaded = self.loaded.now();
-        let (identity, life) = &*loaded;
-        let age = life.age(UnixTime::now());
-        if std::mem::replace(&mut *self.age.lock(), age) != age {
+        let (identity, validity) = &*loaded;
+        let status = validity.status(UnixTime::now());
+        if std::mem::replace(&mut *self.status.lock(), status) != status {
             let cert = self.cert.display();
-            match age {
-                ExpiryStatus::Good => {}
-                ExpiryStatus::Late => {
+            match status {
+                ExpiryStatus::Valid => {}
+                ExpiryStatus::RenewalDue => {
                     tracing::warn!(%cert, "the certificate expires soon: renew it")
                 }
-                ExpiryStatus::Over => {
+                ExpiryStatus::Expired => {
                     tracing::warn!(
                         %cert,
                         "the certificate has expired and will be rejected: renew it",
@@ -70,15 +70,15 @@ fn read(
     key: &Path,
     provider: &CryptoProvider,
 ) -> Result<(Arc<CertifiedKey>, Validity), TlsError> {
-    let (chain, private) = chain(cert, key)?;
+    let (chain, private) = load_chain(cert, key)?;
     let identity = CertifiedKey::from_der(chain, private, provider)?;
-    let life = Validity::of(&identity);
-    Ok((Arc::new(identity), life))
+    let validity = Validity::from_key(&identity);
+    Ok((Arc::new(identity), validity))
 }
 
 impl ResolvesServerCert for ReloadingCert {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.now())
+        Some(self.current())
     }
 }
 
@@ -88,7 +88,7 @@ impl ResolvesClientCert for ReloadingCert {
         _root_hint_subjects: &[&[u8]],
         _schemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
-        Some(self.now())
+        Some(self.current())
     }
 
     fn has_certs(&self) -> bool {

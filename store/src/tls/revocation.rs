@@ -16,15 +16,15 @@ pub(super) struct Revocation {
     files: TlsFiles,
     roots: Arc<RootCertStore>,
     provider: Arc<CryptoProvider>,
-    read: Mutex<Option<Read>>,
+    loaded: Mutex<Option<LoadedVerifier>>,
 }
 
 /// The stamp of the last loaded file, and the verifier built from it.
-type Read = (Stamp, Arc<dyn ClientCertVerifier>);
+type LoadedVerifier = (Stamp, Arc<dyn ClientCertVerifier>);
 
 impl Revocation {
     /// Returns `None` if no CRL file is configured.
-    pub(super) fn of(
+    pub(super) fn from_files(
         files: &TlsFiles,
         roots: Arc<RootCertStore>,
         provider: Arc<CryptoProvider>,
@@ -33,16 +33,16 @@ impl Revocation {
             files: files.clone(),
             roots,
             provider,
-            read: Mutex::new(None),
+            loaded: Mutex::new(None),
         })
     }
 
     /// Returns a verifier for the current CRL file. Fails closed while the file is unreadable,
     /// because any certificate could be revoked.
-    pub(super) fn now(&self) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    pub(super) fn current(&self) -> Result<Arc<dyn ClientCertVerifier>, Error> {
         let file = self.files.revoked.as_deref().and_then(stamp);
-        let mut last = self.read.lock();
-        if let Some((_, verifier)) = last.as_ref().filter(|(read, _)| Some(*read) == file) {
+        let mut last = self.loaded.lock();
+        if let Some((_, verifier)) = last.as_ref().filter(|(loaded, _)| Some(*loaded) == file) {
             return Ok(verifier.clone());
         }
         let verifier =

@@ -8,10 +8,18 @@ use std::path::Path;
 
 use super::{TlsError, TlsFiles};
 
-/// Returns the certificate stored in `folder`, generating one for `hosts` if none exists.
-pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, TlsError> {
-    let cert = folder.join("cert.pem");
-    let key = folder.join("key.pem");
+// Released name, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::load_or_generate as keep;
+
+/// Returns the certificate stored in `directory`, generating one for `hosts` if none exists.
+pub fn load_or_generate(
+    directory: &Path,
+    hosts: &[String],
+    years: u32,
+) -> Result<TlsFiles, TlsError> {
+    let cert = directory.join("cert.pem");
+    let key = directory.join("key.pem");
     let files = TlsFiles {
         cert: cert.clone(),
         key: key.clone(),
@@ -21,7 +29,7 @@ pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, Tls
     if cert.exists() && key.exists() {
         return Ok(files);
     }
-    std::fs::create_dir_all(folder)?;
+    std::fs::create_dir_all(directory)?;
     let pair = rcgen::KeyPair::generate()?;
     let mut params = rcgen::CertificateParams::new(hosts.to_vec())?;
     params.distinguished_name.push(rcgen::DnType::OrganizationName, "etcd");
@@ -36,9 +44,9 @@ pub fn keep(folder: &Path, hosts: &[String], years: u32) -> Result<TlsFiles, Tls
         day.min(28),
     );
     let certificate = params.self_signed(&pair)?;
-    let mut secret =
+    let mut key_file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(&key)?;
-    secret.write_all(pair.serialize_pem().as_bytes())?;
+    key_file.write_all(pair.serialize_pem().as_bytes())?;
     std::fs::write(&cert, certificate.pem())?;
     Ok(files)
 }

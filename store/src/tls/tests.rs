@@ -9,11 +9,11 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::config::member_tls;
-use super::connection::{Caller, handshake};
-use super::{TlsFiles, revoked, server_config, server_tls};
+use super::connection::{RemoteEnd, handshake};
+use super::{TlsFiles, load_crls, server_config, server_tls};
 
 /// A self-signed CA certificate for `localhost`, like those from `openssl req -x509`.
-fn own_authority() -> (rcgen::KeyPair, rcgen::Certificate) {
+fn self_signed_ca() -> (rcgen::KeyPair, rcgen::Certificate) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -29,7 +29,7 @@ fn replace(path: &Path, content: &str) {
 }
 
 fn files(directory: &Path) -> TlsFiles {
-    let (key, certificate) = own_authority();
+    let (key, certificate) = self_signed_ca();
     let files = TlsFiles::mutual(
         directory.join("cert.pem"),
         directory.join("key.pem"),
@@ -42,16 +42,16 @@ fn files(directory: &Path) -> TlsFiles {
 }
 
 /// Performs a full handshake and returns the server's certificate if both sides succeed.
-async fn shown(
+async fn presented_certificate(
     server: &Arc<ServerConfig>,
     client: &TlsFiles,
     host: &'static str,
 ) -> Option<CertificateDer<'static>> {
-    let (here, there) = tokio::io::duplex(1 << 16);
+    let (client_io, server_io) = tokio::io::duplex(1 << 16);
     let connector = TlsConnector::from(member_tls(client).unwrap().now().config.clone());
-    let connecting = connector.connect(ServerName::try_from(host).unwrap(), here);
+    let connecting = connector.connect(ServerName::try_from(host).unwrap(), client_io);
     let (accepted, connected) =
-        tokio::join!(TlsAcceptor::from(server.clone()).accept(there), connecting);
+        tokio::join!(TlsAcceptor::from(server.clone()).accept(server_io), connecting);
     accepted.ok()?;
     connected.ok()?.get_ref().1.peer_certificates()?.first().cloned()
 }
@@ -63,18 +63,18 @@ async fn trusted_self_signed_ca_is_accepted_as_leaf() {
     let ours = files(directory.path());
     let theirs = files(other.path());
     let server = server_config(&ours).unwrap();
-    assert!(shown(&server, &ours, "localhost").await.is_some());
+    assert!(presented_certificate(&server, &ours, "localhost").await.is_some());
     assert!(
-        shown(&server, &ours, "elsewhere").await.is_none(),
+        presented_certificate(&server, &ours, "elsewhere").await.is_none(),
         "the certificate is for a different host"
     );
     assert!(
-        shown(&server, &theirs, "localhost").await.is_none(),
+        presented_certificate(&server, &theirs, "localhost").await.is_none(),
         "the client trusts a different CA"
     );
-    let stranger = TlsFiles { ca: ours.ca.clone(), ..theirs };
+    let untrusted = TlsFiles { ca: ours.ca.clone(), ..theirs };
     assert!(
-        shown(&server, &stranger, "localhost").await.is_none(),
+        presented_certificate(&server, &untrusted, "localhost").await.is_none(),
         "the server trusts a different CA"
     );
 }
@@ -84,14 +84,14 @@ async fn host_name_allowlist_applies_to_clients_and_servers() {
     let directory = tempfile::tempdir().unwrap();
     let any = files(directory.path());
     let only = |name: &str| TlsFiles { host_names: vec![name.to_owned()], ..any.clone() };
-    for (servers, clients, are_content) in [
+    for (servers, clients, is_accepted) in [
         ("localhost", "localhost", true),
         ("localhost", "other", false),
         ("other", "localhost", false),
     ] {
         let server = server_config(&only(clients)).unwrap();
-        let shown = shown(&server, &only(servers), "localhost").await;
-        assert_eq!(shown.is_some(), are_content, "servers {servers}, clients {clients}");
+        let presented = presented_certificate(&server, &only(servers), "localhost").await;
+        assert_eq!(presented.is_some(), is_accepted, "servers {servers}, clients {clients}");
     }
 }
 
@@ -102,34 +102,34 @@ async fn renewed_certificate_is_presented_at_next_handshake() {
     let server = server_config(&files).unwrap();
     let other = tempfile::tempdir().unwrap();
     let client = TlsFiles { trusts_anyone: true, ..self::files(other.path()) };
-    let first = shown(&server, &client, "localhost").await.unwrap();
-    let (key, renewed) = own_authority();
+    let first = presented_certificate(&server, &client, "localhost").await.unwrap();
+    let (key, renewed) = self_signed_ca();
     replace(&files.cert, &renewed.pem());
     assert_eq!(
-        shown(&server, &client, "localhost").await.unwrap(),
+        presented_certificate(&server, &client, "localhost").await.unwrap(),
         first,
         "the old certificate is used until the new key is written"
     );
     replace(&files.key, &key.serialize_pem());
-    assert_eq!(shown(&server, &client, "localhost").await.unwrap(), *renewed.der());
+    assert_eq!(presented_certificate(&server, &client, "localhost").await.unwrap(), *renewed.der());
 }
 
 #[tokio::test(start_paused = true)]
 async fn handshake_times_out_after_ten_seconds() {
     let directory = tempfile::tempdir().unwrap();
     let acceptor = server_tls(&files(directory.path())).unwrap();
-    let (silent, there) = tokio::io::duplex(64);
+    let (silent, server_io) = tokio::io::duplex(64);
     let (sender, mut accepted) = tokio::sync::mpsc::channel(1);
-    let caller = Caller { kind: "client", remote: String::new(), address: None };
-    let begin = tokio::time::Instant::now();
-    handshake(there, caller, Some(acceptor), sender).await;
-    assert_eq!(begin.elapsed().as_secs(), 10);
+    let remote_end = RemoteEnd { kind: "client", remote: String::new(), address: None };
+    let started_at = tokio::time::Instant::now();
+    handshake(server_io, remote_end, Some(acceptor), sender).await;
+    assert_eq!(started_at.elapsed().as_secs(), 10);
     assert!(accepted.recv().await.is_none());
     drop(silent);
 }
 
 /// Builds a CRL that revokes these serial numbers.
-fn list_of(
+fn crl(
     numbers: &[u64],
     issuer: &rcgen::Issuer<'_, rcgen::KeyPair>,
 ) -> rcgen::CertificateRevocationList {
@@ -153,51 +153,51 @@ fn list_of(
 #[tokio::test]
 async fn revoked_certificate_is_rejected_at_next_handshake() {
     let directory = tempfile::tempdir().unwrap();
-    let authority_key = rcgen::KeyPair::generate().unwrap();
+    let ca_key = rcgen::KeyPair::generate().unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut authority = rcgen::CertificateParams::default();
-    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    authority.distinguished_name.push(rcgen::DnType::CommonName, "authority");
-    let authority_pem = authority.self_signed(&authority_key).unwrap().pem();
-    let issuer = rcgen::Issuer::new(authority, authority_key);
-    let mut own = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
-    own.serial_number = Some(7_u64.into());
+    let mut ca = rcgen::CertificateParams::default();
+    ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    ca.distinguished_name.push(rcgen::DnType::CommonName, "authority");
+    let ca_pem = ca.self_signed(&ca_key).unwrap().pem();
+    let issuer = rcgen::Issuer::new(ca, ca_key);
+    let mut params = rcgen::CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
+    params.serial_number = Some(7_u64.into());
     let list = directory.path().join("crl.pem");
     // With TLS 1.2, a session is resumable as soon as the handshake completes.
     let files =
         TlsFiles { revoked: Some(list.clone()), only_tls12: true, ..files(directory.path()) };
-    replace(&files.cert, &own.signed_by(&key, &issuer).unwrap().pem());
+    replace(&files.cert, &params.signed_by(&key, &issuer).unwrap().pem());
     replace(&files.key, &key.serialize_pem());
-    replace(files.ca.as_ref().unwrap(), &authority_pem);
-    replace(&list, &list_of(&[], &issuer).pem().unwrap());
+    replace(files.ca.as_ref().unwrap(), &ca_pem);
+    replace(&list, &crl(&[], &issuer).pem().unwrap());
     let acceptor = TlsAcceptor::from(server_config(&files).unwrap());
     let connector = TlsConnector::from(member_tls(&files).unwrap().now().config.clone());
-    let is_let_in = async || {
-        let (here, there) = tokio::io::duplex(1 << 16);
-        let connecting = connector.connect(ServerName::try_from("localhost").unwrap(), here);
-        let (accepted, connected) = tokio::join!(acceptor.accept(there), connecting);
+    let is_accepted = async || {
+        let (client_io, server_io) = tokio::io::duplex(1 << 16);
+        let connecting = connector.connect(ServerName::try_from("localhost").unwrap(), client_io);
+        let (accepted, connected) = tokio::join!(acceptor.accept(server_io), connecting);
         accepted.is_ok() && connected.is_ok()
     };
-    assert!(is_let_in().await);
-    replace(&list, &list_of(&[7], &issuer).pem().unwrap());
-    assert!(!is_let_in().await);
-    replace(&list, &authority_pem);
-    assert!(!is_let_in().await, "an invalid CRL file rejects all clients");
-    replace(&list, &list_of(&[8, 9], &issuer).pem().unwrap());
-    assert!(is_let_in().await);
+    assert!(is_accepted().await);
+    replace(&list, &crl(&[7], &issuer).pem().unwrap());
+    assert!(!is_accepted().await);
+    replace(&list, &ca_pem);
+    assert!(!is_accepted().await, "an invalid CRL file rejects all clients");
+    replace(&list, &crl(&[8, 9], &issuer).pem().unwrap());
+    assert!(is_accepted().await);
 }
 
 #[test]
 fn crl_is_accepted_as_pem_or_der() {
     let key = rcgen::KeyPair::generate().unwrap();
-    let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
-    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let list = list_of(&[], &rcgen::Issuer::new(authority, key));
+    let mut ca = rcgen::CertificateParams::new(vec![]).unwrap();
+    ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let list = crl(&[], &rcgen::Issuer::new(ca, key));
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("crl");
     for content in [list.pem().unwrap().into_bytes(), list.der().to_vec()] {
         std::fs::write(&path, content).unwrap();
         let files = TlsFiles { revoked: Some(path.clone()), ..TlsFiles::default() };
-        assert_eq!(revoked(&files).unwrap(), [list.der().clone()]);
+        assert_eq!(load_crls(&files).unwrap(), [list.der().clone()]);
     }
 }

@@ -16,15 +16,15 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::time::ASN1Time;
 
-use super::names::Names;
+use super::names::NameAllowlist;
 use super::revocation::Revocation;
 
 /// Wraps a verifier to also accept trusted CA certificates as leaves and to enforce the name
 /// allowlist.
 #[derive(Debug)]
 pub(super) struct Verifier<V: ?Sized> {
-    authorities: Vec<CertificateDer<'static>>,
-    names: Names,
+    ca_certificates: Vec<CertificateDer<'static>>,
+    names: NameAllowlist,
     inner: Arc<V>,
     /// Replaces `inner` for client certificates if a CRL is configured.
     revocation: Option<Revocation>,
@@ -32,26 +32,31 @@ pub(super) struct Verifier<V: ?Sized> {
 
 impl<V: ?Sized> Verifier<V> {
     pub(super) fn new(
-        authorities: Vec<CertificateDer<'static>>,
-        names: Names,
+        ca_certificates: Vec<CertificateDer<'static>>,
+        names: NameAllowlist,
         inner: Arc<V>,
         revocation: Option<Revocation>,
     ) -> Arc<Self> {
-        Arc::new(Self { authorities, names, inner, revocation })
+        Arc::new(Self { ca_certificates, names, inner, revocation })
     }
 
     /// Whether a rejected certificate is a trusted CA within its validity period. webpki's
     /// rejection has no dedicated error variant.
-    fn takes(&self, refusal: &Error, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-        matches!(refusal, Error::InvalidCertificate(CertificateError::Other(_)))
-            && self.authorities.contains(certificate)
+    fn is_trusted_ca(
+        &self,
+        error: &Error,
+        certificate: &CertificateDer<'_>,
+        now: UnixTime,
+    ) -> bool {
+        matches!(error, Error::InvalidCertificate(CertificateError::Other(_)))
+            && self.ca_certificates.contains(certificate)
             && is_valid(certificate, now).unwrap_or(false)
     }
 
     /// Enforces the name allowlist, with the same alert as Go's TLS: bad certificate.
     fn check_names(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let refusal = || Error::InvalidCertificate(CertificateError::NotValidForName);
-        self.names.allow(certificate).then_some(()).ok_or_else(refusal)
+        let invalid_name = || Error::InvalidCertificate(CertificateError::NotValidForName);
+        self.names.allow(certificate).then_some(()).ok_or_else(invalid_name)
     }
 }
 
@@ -72,13 +77,13 @@ impl ClientCertVerifier for Verifier<dyn ClientCertVerifier> {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let fresh = self.revocation.as_ref().map(Revocation::now).transpose()?;
-        match fresh.as_ref().unwrap_or(&self.inner).verify_client_cert(
+        let with_crls = self.revocation.as_ref().map(Revocation::current).transpose()?;
+        match with_crls.as_ref().unwrap_or(&self.inner).verify_client_cert(
             end_entity,
             intermediates,
             now,
         ) {
-            Err(refusal) if !self.takes(&refusal, end_entity, now) => return Err(refusal),
+            Err(error) if !self.is_trusted_ca(&error, end_entity, now) => return Err(error),
             _ => self.check_names(end_entity)?,
         }
         Ok(ClientCertVerified::assertion())
@@ -124,10 +129,10 @@ impl ServerCertVerifier for Verifier<dyn ServerCertVerifier> {
             now,
         ) {
             Ok(_) => {}
-            Err(refusal) if self.takes(&refusal, end_entity, now) => {
+            Err(error) if self.is_trusted_ca(&error, end_entity, now) => {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
             }
-            Err(refusal) => return Err(refusal),
+            Err(error) => return Err(error),
         }
         self.check_names(end_entity)?;
         Ok(ServerCertVerified::assertion())

@@ -25,13 +25,13 @@ pub enum Error {
     Io(#[from] std::io::Error),
     /// The file has no valid meta page.
     #[error("not a bbolt database file")]
-    Foreign,
+    NotBbolt,
     /// A page is corrupt.
-    #[error("page {page} of the database is damaged: {what}")]
-    Damaged {
+    #[error("page {page} of the database is damaged: {reason}")]
+    Corrupt {
         /// The page ID.
         page: u64,
         /// Description of the corruption.
-        what: &'static str,
+        reason: &'static str,
     },
 }

@@ -6,12 +6,14 @@
 
 use std::ops::Range;
 
+use super::Error;
+
 /// Page size of the files that this module writes.
 pub const PAGE_BYTES: usize = 4096;
 /// Size of the page header in bytes.
-pub const HEAD: usize = 16;
+pub const HEADER_BYTES: usize = 16;
 /// Size of an element header in bytes, excluding its key and value.
-const ELEMENT: usize = 16;
+const ELEMENT_BYTES: usize = 16;
 /// Identifies a bbolt meta page.
 const MAGIC: u32 = 0xED0C_DAED;
 /// The only format version that bbolt has used.
@@ -29,7 +31,7 @@ pub enum Kind {
     /// Holds the file's metadata.
     Meta = 0x04,
     /// The freelist of unused pages.
-    Free = 0x10,
+    Freelist = 0x10,
 }
 
 /// A meta page: one of the first two pages of a file.
@@ -40,7 +42,7 @@ pub struct Meta {
     /// Root page of the tree of buckets.
     pub root: u64,
     /// ID of the freelist page.
-    pub free: u64,
+    pub freelist: u64,
     /// Number of pages in the file.
     pub pages: u64,
     /// Transaction ID. The meta page with the higher ID is current.
@@ -51,34 +53,34 @@ impl Meta {
     /// Encodes the meta page, without padding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut page = head(self.transaction % 2, Kind::Meta, 0, 0);
-        for number in [MAGIC, VERSION, self.page_bytes, 0] {
-            page.extend_from_slice(&number.to_le_bytes());
+        let mut page = encode_header(self.transaction % 2, Kind::Meta, 0, 0);
+        for field in [MAGIC, VERSION, self.page_bytes, 0] {
+            page.extend_from_slice(&field.to_le_bytes());
         }
         // The zero is the root bucket's sequence number, which etcd does not use.
-        for number in [self.root, 0, self.free, self.pages, self.transaction] {
-            page.extend_from_slice(&number.to_le_bytes());
+        for field in [self.root, 0, self.freelist, self.pages, self.transaction] {
+            page.extend_from_slice(&field.to_le_bytes());
         }
-        page.extend_from_slice(&checksum(&page[HEAD..]).to_le_bytes());
+        page.extend_from_slice(&checksum(&page[HEADER_BYTES..]).to_le_bytes());
         page
     }
 
     /// Decodes a meta page; `None` if its magic number, version or checksum is wrong.
     #[must_use]
     pub fn decode(page: &[u8]) -> Option<Self> {
-        let description = page.get(HEAD..HEAD + META_BYTES)?;
-        let is_sound = u32_at(description, 0)? == MAGIC
-            && u32_at(description, 4)? == VERSION
-            && u64_at(page, HEAD + META_BYTES)? == checksum(description);
-        let number = |at| u64_at(description, at);
+        let fields = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES)?;
+        let is_valid = u32_at(fields, 0)? == MAGIC
+            && u32_at(fields, 4)? == VERSION
+            && u64_at(page, HEADER_BYTES + META_BYTES)? == checksum(fields);
+        let field = |offset| u64_at(fields, offset);
         let meta = Self {
-            page_bytes: u32_at(description, 8)?,
-            root: number(16)?,
-            free: number(32)?,
-            pages: number(40)?,
-            transaction: number(48)?,
+            page_bytes: u32_at(fields, 8)?,
+            root: field(16)?,
+            freelist: field(32)?,
+            pages: field(40)?,
+            transaction: field(48)?,
         };
-        is_sound.then_some(meta)
+        is_valid.then_some(meta)
     }
 }
 
@@ -89,33 +91,33 @@ fn checksum(bytes: &[u8]) -> u64 {
     })
 }
 
-/// Encodes a page header. `more` is the number of overflow pages.
+/// Encodes a page header. `overflow_pages` is the number of overflow pages.
 #[must_use]
-pub fn head(id: u64, kind: Kind, count: u16, more: u32) -> Vec<u8> {
-    let mut head = id.to_le_bytes().to_vec();
-    head.extend_from_slice(&(kind as u16).to_le_bytes());
-    head.extend_from_slice(&count.to_le_bytes());
-    head.extend_from_slice(&more.to_le_bytes());
-    head
+pub fn encode_header(id: u64, kind: Kind, count: u16, overflow_pages: u32) -> Vec<u8> {
+    let mut header = id.to_le_bytes().to_vec();
+    header.extend_from_slice(&(kind as u16).to_le_bytes());
+    header.extend_from_slice(&count.to_le_bytes());
+    header.extend_from_slice(&overflow_pages.to_le_bytes());
+    header
 }
 
-fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    bytes.get(at..)?.first_chunk().map(|chunk| u16::from_le_bytes(*chunk))
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    bytes.get(offset..)?.first_chunk().map(|chunk| u16::from_le_bytes(*chunk))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes.get(at..)?.first_chunk().map(|chunk| u32::from_le_bytes(*chunk))
+fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
+    bytes.get(offset..)?.first_chunk().map(|chunk| u32::from_le_bytes(*chunk))
 }
 
-/// Reads a little-endian `u64` at offset `at`; `None` if out of bounds.
+/// Reads a little-endian `u64` at offset `offset`; `None` if out of bounds.
 #[must_use]
-pub fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes.get(at..)?.first_chunk().map(|chunk| u64::from_le_bytes(*chunk))
+pub fn u64_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    bytes.get(offset..)?.first_chunk().map(|chunk| u64::from_le_bytes(*chunk))
 }
 
 /// The number of overflow pages that follow a page.
 #[must_use]
-pub fn more(page: &[u8]) -> Option<u32> {
+pub fn overflow_count(page: &[u8]) -> Option<u32> {
     u32_at(page, 12)
 }
 
@@ -139,42 +141,53 @@ pub enum Node<'a> {
     Leaf(Vec<Entry<'a>>),
 }
 
-/// Decodes a branch or leaf page, including its overflow pages. The error describes the corruption.
-pub fn decode(page: &[u8]) -> Result<Node<'_>, &'static str> {
-    const SHORT: &str = "it is truncated";
-    let kind = u16_at(page, 8).ok_or(SHORT)?;
-    let count = usize::from(u16_at(page, 10).ok_or(SHORT)?);
+/// Decodes a branch or leaf page, including its overflow pages. Errors name it by `id`.
+pub fn decode(id: u64, page: &[u8]) -> Result<Node<'_>, Error> {
+    let corrupt = |reason| Error::Corrupt { page: id, reason };
+    const TRUNCATED: &str = "it is truncated";
+    let kind = u16_at(page, 8).ok_or_else(|| corrupt(TRUNCATED))?;
+    let count = usize::from(u16_at(page, 10).ok_or_else(|| corrupt(TRUNCATED))?);
     // The minimum offset of the next key. bbolt stores keys consecutively, and enforcing this
     // prevents overlapping entries.
-    let mut from = HEAD + count * ELEMENT;
-    let mut next = |element: usize, place: usize, key: u32, value: u32| -> Option<(&[u8], &[u8])> {
-        let begin = element.checked_add(usize::try_from(u32_at(page, element + place)?).ok()?)?;
-        let middle = begin.checked_add(usize::try_from(key).ok()?)?;
-        let end = middle.checked_add(usize::try_from(value).ok()?)?;
-        let range = |range: Range<usize>| page.get(range);
-        let found = (begin >= from && middle > begin)
-            .then_some((range(begin..middle)?, range(middle..end)?));
-        from = end;
-        found
-    };
-    const MISPLACED: &str = "a key has an invalid offset";
-    let elements = (0..count).map(|index| HEAD + index * ELEMENT);
+    let mut min_offset = HEADER_BYTES + count * ELEMENT_BYTES;
+    let mut read_element =
+        |element: usize, position_offset: usize, key: u32, value: u32| -> Option<(&[u8], &[u8])> {
+            let key_start = element
+                .checked_add(usize::try_from(u32_at(page, element + position_offset)?).ok()?)?;
+            let value_start = key_start.checked_add(usize::try_from(key).ok()?)?;
+            let end = value_start.checked_add(usize::try_from(value).ok()?)?;
+            let range = |range: Range<usize>| page.get(range);
+            let pair = (key_start >= min_offset && value_start > key_start)
+                .then_some((range(key_start..value_start)?, range(value_start..end)?));
+            min_offset = end;
+            pair
+        };
+    const INVALID_OFFSET: &str = "a key has an invalid offset";
+    let elements = (0..count).map(|index| HEADER_BYTES + index * ELEMENT_BYTES);
     if kind == Kind::Branch as u16 {
         let child = |element| {
-            next(element, 0, u32_at(page, element + 4)?, 0)?;
+            read_element(element, 0, u32_at(page, element + 4)?, 0)?;
             u64_at(page, element + 8)
         };
-        return elements.map(child).collect::<Option<_>>().map(Node::Branch).ok_or(MISPLACED);
+        return elements
+            .map(child)
+            .collect::<Option<_>>()
+            .map(Node::Branch)
+            .ok_or_else(|| corrupt(INVALID_OFFSET));
     }
     if kind == Kind::Leaf as u16 {
         let entry = |element| {
             let (key, value) =
-                next(element, 4, u32_at(page, element + 8)?, u32_at(page, element + 12)?)?;
+                read_element(element, 4, u32_at(page, element + 8)?, u32_at(page, element + 12)?)?;
             Some(Entry { is_bucket: u32_at(page, element)? & 1 == 1, key, value })
         };
-        return elements.map(entry).collect::<Option<_>>().map(Node::Leaf).ok_or(MISPLACED);
+        return elements
+            .map(entry)
+            .collect::<Option<_>>()
+            .map(Node::Leaf)
+            .ok_or_else(|| corrupt(INVALID_OFFSET));
     }
-    Err("it is neither a branch nor a leaf page")
+    Err(corrupt("it is neither a branch nor a leaf page"))
 }
 
 /// A branch or leaf page under construction.
@@ -201,23 +214,26 @@ impl PageBuilder {
         Self { kind, elements: vec![], data: vec![] }
     }
 
-    /// Appends an element; keys must be in ascending order. `says` is the child page ID in a
-    /// branch, or 1 for a bucket in a leaf. Returns the completed page if the element starts a new
-    /// page.
+    /// Appends an element; keys must be in ascending order. `child_or_flags` is the child page ID
+    /// in a branch, or 1 for a bucket in a leaf. Returns the completed page if the element starts a
+    /// new page.
     ///
     /// As in bbolt's own files, a completed page has at least two elements, so that large elements
     /// share overflow pages. After a split, the new branch page also starts with two elements,
     /// because bbolt assumes that minimum when it modifies the file.
-    pub fn add(&mut self, says: u64, key: &[u8], value: &[u8]) -> Option<Self> {
-        let bytes =
-            HEAD + (self.elements.len() + 1) * ELEMENT + self.data.len() + key.len() + value.len();
+    pub fn add(&mut self, child_or_flags: u64, key: &[u8], value: &[u8]) -> Option<Self> {
+        let bytes = HEADER_BYTES
+            + (self.elements.len() + 1) * ELEMENT_BYTES
+            + self.data.len()
+            + key.len()
+            + value.len();
         let full = match self.kind {
             _ if bytes <= PAGE_BYTES => None,
-            Kind::Branch => (self.elements.len() > 2).then(|| self.cut()),
+            Kind::Branch => (self.elements.len() > 2).then(|| self.split_before_last()),
             _ => (self.elements.len() > 1).then(|| std::mem::replace(self, Self::new(self.kind))),
         };
         self.elements.push(Element {
-            child_or_flags: says,
+            child_or_flags,
             key_bytes: key.len(),
             value_bytes: value.len(),
         });
@@ -227,7 +243,7 @@ impl PageBuilder {
     }
 
     /// Splits off and returns all elements except the last.
-    fn cut(&mut self) -> Self {
+    fn split_before_last(&mut self) -> Self {
         let last = self.elements.split_off(self.elements.len() - 1);
         let bytes: usize = last.iter().map(|last| last.key_bytes + last.value_bytes).sum();
         let data = self.data.split_off(self.data.len() - bytes);
@@ -244,29 +260,29 @@ impl PageBuilder {
     /// the page size.
     #[must_use]
     pub fn encode(&self, id: u64) -> Vec<u8> {
-        let bytes = HEAD + self.elements.len() * ELEMENT + self.data.len();
+        let bytes = HEADER_BYTES + self.elements.len() * ELEMENT_BYTES + self.data.len();
         let pages = bytes.div_ceil(PAGE_BYTES);
         // Lengths fit in `u32`: a key is no larger than a request, and a page with overflow pages
         // has at most three elements.
-        let narrow = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+        let to_u32 = |field: usize| u32::try_from(field).unwrap_or(u32::MAX);
         let count = u16::try_from(self.elements.len()).unwrap_or(u16::MAX);
-        let mut page = head(id, self.kind, count, narrow(pages - 1));
-        page.reserve(pages * PAGE_BYTES - HEAD);
-        let mut place = self.elements.len() * ELEMENT;
+        let mut page = encode_header(id, self.kind, count, to_u32(pages - 1));
+        page.reserve(pages * PAGE_BYTES - HEADER_BYTES);
+        let mut data_offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {
-            let position = narrow(place).to_le_bytes();
-            let key = narrow(element.key_bytes).to_le_bytes();
+            let position = to_u32(data_offset).to_le_bytes();
+            let key = to_u32(element.key_bytes).to_le_bytes();
             if self.kind == Kind::Branch {
                 page.extend_from_slice(&[position, key].concat());
                 page.extend_from_slice(&element.child_or_flags.to_le_bytes());
             } else {
                 let is_bucket = u32::from(element.child_or_flags == 1).to_le_bytes();
                 page.extend_from_slice(
-                    &[is_bucket, position, key, narrow(element.value_bytes).to_le_bytes()].concat(),
+                    &[is_bucket, position, key, to_u32(element.value_bytes).to_le_bytes()].concat(),
                 );
             }
             // Offsets are relative to their element header.
-            place = place + element.key_bytes + element.value_bytes - ELEMENT;
+            data_offset = data_offset + element.key_bytes + element.value_bytes - ELEMENT_BYTES;
         }
         page.extend_from_slice(&self.data);
         page.resize(pages * PAGE_BYTES, 0);

@@ -13,7 +13,7 @@ use super::*;
 type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
 type Buckets = BTreeMap<Vec<u8>, Pairs>;
 
-fn written(buckets: &Buckets) -> Vec<u8> {
+fn encode(buckets: &Buckets) -> Vec<u8> {
     let mut writer = Writer::new(std::io::Cursor::new(vec![])).unwrap();
     for (name, pairs) in buckets {
         writer
@@ -36,7 +36,7 @@ fn read(bytes: &[u8]) -> Result<Buckets, Error> {
     let mut buckets = Buckets::new();
     for bucket in reader.buckets()? {
         let mut pairs = Pairs::new();
-        reader.each(&bucket, |key, value| {
+        reader.for_each_pair(&bucket, |key, value| {
             assert!(
                 pairs.insert(key.to_vec(), value.to_vec()).is_none(),
                 "each key is returned once"
@@ -65,17 +65,18 @@ fn sample() -> Buckets {
 #[test]
 fn buckets_round_trip() {
     let sample = sample();
-    assert_eq!(read(&written(&sample)).unwrap(), sample);
-    assert_eq!(read(&written(&Buckets::new())).unwrap(), Buckets::new());
+    assert_eq!(read(&encode(&sample)).unwrap(), sample);
+    assert_eq!(read(&encode(&Buckets::new())).unwrap(), Buckets::new());
 }
 
 /// bbolt cannot delete from a branch with a single child.
 #[test]
 fn every_branch_has_at_least_two_children() {
-    let file = written(&sample());
-    let kind =
-        |page: &&[u8]| page::decode(page).is_ok_and(|node| matches!(node, page::Node::Branch(_)));
-    let branches: Vec<_> = file.chunks(PAGE_BYTES).filter(kind).collect();
+    let file = encode(&sample());
+    let is_branch = |page: &&[u8]| {
+        page::decode(0, page).is_ok_and(|node| matches!(node, page::Node::Branch(_)))
+    };
+    let branches: Vec<_> = file.chunks(PAGE_BYTES).filter(is_branch).collect();
     assert!(branches.len() > 2, "the sample has more than one level of branch pages");
     assert!(branches.iter().all(|page| u16::from_le_bytes([page[10], page[11]]) > 1));
 }
@@ -84,29 +85,30 @@ fn every_branch_has_at_least_two_children() {
 fn leaf_pages_are_filled_to_capacity() {
     let pairs: Pairs =
         (0..300_u32).map(|number| (number.to_be_bytes().to_vec(), vec![1; 1300])).collect();
-    let file = written(&Buckets::from([(b"thirds".to_vec(), pairs)]));
-    let leaf = |page: &&[u8]| {
+    let file = encode(&Buckets::from([(b"thirds".to_vec(), pairs)]));
+    let is_full_leaf = |page: &&[u8]| {
         matches!(
-            page::decode(page),
+            page::decode(0, page),
             Ok(page::Node::Leaf(entries)) if entries.len() == 3,
         )
     };
-    assert_eq!(file.chunks(PAGE_BYTES).filter(leaf).count(), 100);
+    assert_eq!(file.chunks(PAGE_BYTES).filter(is_full_leaf).count(), 100);
 }
 
 #[test]
 fn inline_bucket_is_read() {
-    let mut within = page::PageBuilder::new(Kind::Leaf);
-    assert!(within.add(0, b"key", b"value").is_none());
-    let place = [&[0; 16], within.encode(0).as_slice()].concat();
+    let mut inline_page = page::PageBuilder::new(Kind::Leaf);
+    assert!(inline_page.add(0, b"key", b"value").is_none());
+    let bucket_header = [&[0; 16], inline_page.encode(0).as_slice()].concat();
     let mut buckets = page::PageBuilder::new(Kind::Leaf);
-    assert!(buckets.add(1, b"bucket", &place).is_none());
+    assert!(buckets.add(1, b"bucket", &bucket_header).is_none());
     let root = buckets.encode(2);
     let pages = 2 + (root.len() / PAGE_BYTES) as u64;
     let mut file = Vec::new();
     for transaction in [0, 1] {
         file.extend_from_slice(
-            &Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages, transaction }.encode(),
+            &Meta { page_bytes: PAGE_BYTES as u32, root: 2, freelist: 2, pages, transaction }
+                .encode(),
         );
         file.resize(file.len().next_multiple_of(PAGE_BYTES), 0);
     }
@@ -117,19 +119,20 @@ fn inline_bucket_is_read() {
 
 #[test]
 fn one_valid_meta_page_is_enough() {
-    let (sample, mut file) = (sample(), written(&sample()));
+    let sample = sample();
+    let mut file = encode(&sample);
     file[20] ^= 1;
     assert_eq!(read(&file).unwrap(), sample);
     file[PAGE_BYTES + 20] ^= 1;
-    assert!(matches!(read(&file), Err(Error::Foreign)));
-    assert!(matches!(read(b"something else"), Err(Error::Foreign)));
+    assert!(matches!(read(&file), Err(Error::NotBbolt)));
+    assert!(matches!(read(b"something else"), Err(Error::NotBbolt)));
 }
 
 #[test]
 fn truncated_file_is_rejected() {
-    let file = written(&sample());
+    let file = encode(&sample());
     for pages in [2, 3, file.len() / PAGE_BYTES - 1] {
-        assert!(matches!(read(&file[..pages * PAGE_BYTES]), Err(Error::Damaged { .. })));
+        assert!(matches!(read(&file[..pages * PAGE_BYTES]), Err(Error::Corrupt { .. })));
     }
 }
 
@@ -138,12 +141,12 @@ fn page_cycle_is_rejected() {
     let mut branch = page::PageBuilder::new(Kind::Branch);
     assert!(branch.add(2, b"a", b"").is_none() && branch.add(2, b"b", b"").is_none());
     let mut file =
-        Meta { page_bytes: PAGE_BYTES as u32, root: 2, free: 2, pages: 1000, transaction: 0 }
+        Meta { page_bytes: PAGE_BYTES as u32, root: 2, freelist: 2, pages: 1000, transaction: 0 }
             .encode();
     file.resize(2 * PAGE_BYTES, 0);
     file.extend_from_slice(&branch.encode(2));
     file.resize(1000 * PAGE_BYTES, 0);
-    assert!(matches!(read(&file), Err(Error::Damaged { .. })));
+    assert!(matches!(read(&file), Err(Error::Corrupt { .. })));
 }
 
 proptest! {
@@ -152,19 +155,19 @@ proptest! {
     /// For any page contents, the reader terminates and returns no more data than the file holds.
     #[test]
     fn reader_is_bounded_on_corrupt_pages(
-        places in proptest::collection::vec((2_usize..12, 0_usize..200, any::<u8>()), 1..12),
+        mutations in proptest::collection::vec((2_usize..12, 0_usize..200, any::<u8>()), 1..12),
         copies in proptest::collection::vec((2_usize..12, 2_usize..12), 0..3),
     ) {
         let many = (0..1000_u32).map(|number| (number.to_be_bytes().to_vec(), b"value".to_vec())).collect();
-        let mut mangled = written(&Buckets::from([(b"many".to_vec(), many)]));
+        let mut mangled = encode(&Buckets::from([(b"many".to_vec(), many)]));
         prop_assert!(mangled.len() >= 12 * PAGE_BYTES);
         for (from, to) in copies {
             mangled.copy_within(from * PAGE_BYTES..(from + 1) * PAGE_BYTES, to * PAGE_BYTES);
             // Fix up the page ID, so that the copy passes the header check.
             mangled[to * PAGE_BYTES] = u8::try_from(to).unwrap();
         }
-        for (page, place, byte) in places {
-            mangled[page * PAGE_BYTES + place] = byte;
+        for (page, offset, byte) in mutations {
+            mangled[page * PAGE_BYTES + offset] = byte;
         }
         if let Ok(buckets) = read(&mangled) {
             for pairs in buckets.values() {

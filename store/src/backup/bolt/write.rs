@@ -5,7 +5,7 @@ use std::io::{self, Seek, SeekFrom, Write};
 use super::page::{self, Kind, Meta, PAGE_BYTES, PageBuilder};
 
 /// ID of the freelist page, which follows the two meta pages.
-const FREE: u64 = 2;
+const FREELIST_PAGE: u64 = 2;
 
 /// Builds a bbolt file. The file is not a valid database until [`Writer::finish`] returns.
 pub struct Writer<W> {
@@ -16,9 +16,9 @@ pub struct Writer<W> {
 impl<W: Write + Seek> Writer<W> {
     /// Starts a database at offset 0 of `file`.
     pub fn new(mut file: W) -> io::Result<Self> {
-        file.seek(SeekFrom::Start(FREE * PAGE_BYTES as u64))?;
-        let mut pages = Pages { file, next: FREE };
-        pages.put(page::head(FREE, Kind::Free, 0, 0))?;
+        file.seek(SeekFrom::Start(FREELIST_PAGE * PAGE_BYTES as u64))?;
+        let mut pages = Pages { file, next: FREELIST_PAGE };
+        pages.put(page::encode_header(FREELIST_PAGE, Kind::Freelist, 0, 0))?;
         Ok(Self { pages, buckets: Tree::default() })
     }
 
@@ -32,8 +32,8 @@ impl<W: Write + Seek> Writer<W> {
         let mut tree = Tree::default();
         fill(&mut |key, value| tree.add(&mut self.pages, 0, 0, key, value))?;
         // The bucket header: root page ID and a sequence number, which etcd does not use.
-        let place = [tree.finish(&mut self.pages)?.to_le_bytes(), [0; 8]].concat();
-        Ok(self.buckets.add(&mut self.pages, 0, 1, name, &place)?)
+        let bucket_header = [tree.finish(&mut self.pages)?.to_le_bytes(), [0; 8]].concat();
+        Ok(self.buckets.add(&mut self.pages, 0, 1, name, &bucket_header)?)
     }
 
     /// Writes the meta pages and returns the file and its size in bytes. Does not sync the file.
@@ -42,15 +42,21 @@ impl<W: Write + Seek> Writer<W> {
         let Pages { mut file, next: pages } = self.pages;
         file.seek(SeekFrom::Start(0))?;
         for transaction in [2, 1] {
-            let meta = Meta { page_bytes: PAGE_BYTES as u32, root, free: FREE, pages, transaction };
-            file.write_all(&padded(meta.encode()))?;
+            let meta = Meta {
+                page_bytes: PAGE_BYTES as u32,
+                root,
+                freelist: FREELIST_PAGE,
+                pages,
+                transaction,
+            };
+            file.write_all(&pad_to_page(meta.encode()))?;
         }
         file.flush()?;
         Ok((file, pages * PAGE_BYTES as u64))
     }
 }
 
-fn padded(mut page: Vec<u8>) -> Vec<u8> {
+fn pad_to_page(mut page: Vec<u8>) -> Vec<u8> {
     page.resize(page.len().next_multiple_of(PAGE_BYTES), 0);
     page
 }
@@ -64,7 +70,7 @@ struct Pages<W> {
 impl<W: Write> Pages<W> {
     fn put(&mut self, page: Vec<u8>) -> io::Result<u64> {
         let id = self.next;
-        let page = padded(page);
+        let page = pad_to_page(page);
         self.file.write_all(&page)?;
         self.next += (page.len() / PAGE_BYTES) as u64;
         Ok(id)
@@ -90,11 +96,12 @@ impl Tree {
         &mut self,
         pages: &mut Pages<W>,
         level: usize,
-        says: u64,
+        child_or_flags: u64,
         key: &[u8],
         value: &[u8],
     ) -> io::Result<()> {
-        let Some(full) = self.levels.get_mut(level).and_then(|draft| draft.add(says, key, value))
+        let Some(full) =
+            self.levels.get_mut(level).and_then(|builder| builder.add(child_or_flags, key, value))
         else {
             return Ok(());
         };

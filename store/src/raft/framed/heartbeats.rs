@@ -155,7 +155,7 @@ mod tests {
                 sleep(handshake).await;
                 let (local, remote) = tokio::io::duplex(1 << 16);
                 tokio::spawn(respond(remote, round_trip));
-                Ok(framed(Connection::clear(Box::new(local)), remote_peer()))
+                Ok(framed(Connection::plaintext(Box::new(local)), remote_peer()))
             })
         }
     }

@@ -74,7 +74,7 @@ async fn serve_connection(
     let mut preface = [0; PREFACE.len()];
     tokio::time::timeout(PREFACE_TIMEOUT, connection.read_exact(&mut preface)).await??;
     if preface != PREFACE {
-        drop(others.send(Ok(connection.after(&preface))).await);
+        drop(others.send(Ok(connection.with_prefix(&preface))).await);
         return Ok(());
     }
     let mut caller = [0; DIALER_BYTES];

@@ -8,7 +8,7 @@ use super::{RequestMetadata, State};
 use crate::directory::DirectoryGuard;
 use crate::fail_points::{self, FailPoint};
 use crate::log_version::Versions;
-use crate::metrics::changes::Cleaning;
+use crate::metrics::changes::CompactionTimer;
 use crate::raft::types::{LogId, Membership, StoredMembership};
 use crate::state::compact::Throttle;
 use crate::state::database::{Database, FINISHED_COMPACTION, StateError};
@@ -46,21 +46,21 @@ impl State {
 
     /// Runs one pass. Returns false if it was cancelled or failed.
     fn run_compaction_pass(&self, throttle: &Throttle) -> bool {
-        let mut metrics = Cleaning::begin(&self.changes);
+        let mut metrics = CompactionTimer::start(&self.changes);
         let compacted = self.compacted();
         let database = self.database();
         let proceed = |removed| {
-            metrics.removed(removed);
+            metrics.record_batch(removed);
             // Stop if a snapshot has replaced the database.
             let should_continue = throttle.wait() && Arc::ptr_eq(&database, &self.database());
-            metrics.go_on();
+            metrics.start_batch();
             should_continue
         };
-        self.hashes.keep(self, &database, compacted);
+        self.hashes.cache_before_compaction(self, &database, compacted);
         match crate::state::compact::delete_obsolete(&database, compacted, throttle.step, proceed) {
             Ok(Some(removed)) => {
-                metrics.removed(removed);
-                let elapsed = metrics.end();
+                metrics.record_batch(removed);
+                let elapsed = metrics.finish();
                 tracing::info!(
                     compact_revision = compacted,
                     took = ?elapsed,
@@ -145,7 +145,7 @@ impl State {
             if metadata.auth != memory.auth {
                 // Invalidate all tokens: the skipped entries may have changed any password or
                 // recreated any user.
-                self.tokens.forget(None);
+                self.tokens.invalidate(None);
             }
             *metadata = RequestMetadata::new(&memory, self.identity.member_id);
             let replaced = std::mem::replace(&mut *self.database.write(), Arc::new(database));
@@ -214,7 +214,7 @@ mod tests {
             let checkpoint = state.outgoing_directory();
             sender.state.as_ref().unwrap().database().checkpoint(checkpoint.path()).unwrap();
             state.install(checkpoint.path()).unwrap();
-            state.tokens().read("t", std::time::Instant::now()).is_ok()
+            state.tokens().verify("t", std::time::Instant::now()).is_ok()
         };
         assert!(
             counts_after_snapshot(&sender),
