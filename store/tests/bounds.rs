@@ -23,17 +23,17 @@ use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
 mod common;
-use common::{Running, own_address};
+use common::{Running, unique_loopback_address};
 #[path = "common/single_member.rs"]
 mod single_member;
-use single_member::{channel, member, member_with, within};
+use single_member::{channel, member, member_with, with_timeout};
 #[path = "common/heap.rs"]
 mod heap;
 
 /// Serializes the tests, because they measure process-wide memory use.
-static ALONE: Mutex<()> = Mutex::const_new(());
+static SERIAL: Mutex<()> = Mutex::const_new(());
 /// Number of concurrent requests.
-const AT_ONCE: usize = 256;
+const CONCURRENCY: usize = 256;
 /// Heap limit for 10,000 leases with one key each, including recent events, recent log entries and
 /// the client.
 const LEASES_BYTES_MAX: usize = 32 << 20;
@@ -45,7 +45,7 @@ fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> pb::PutRequest {
     pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() }
 }
 
-fn everything() -> pb::RangeRequest {
+fn all_keys() -> pb::RangeRequest {
     pb::RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
@@ -54,31 +54,31 @@ fn everything() -> pb::RangeRequest {
     }
 }
 
-/// Writes `many` values of 1 KiB.
-async fn write(handle: &Running, many: usize) {
+/// Writes `count` values of 1 KiB.
+async fn write(handle: &Running, count: usize) {
     let puts =
-        (0..many).map(|number| handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])));
+        (0..count).map(|number| handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])));
     stream::iter(puts)
-        .buffer_unordered(AT_ONCE)
-        .for_each(|answer| async { drop(answer.unwrap()) })
+        .buffer_unordered(CONCURRENCY)
+        .for_each(|response| async { drop(response.unwrap()) })
         .await;
 }
 
 /// The process's resident set size in bytes.
-fn resident() -> usize {
+fn resident_bytes() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<usize>().unwrap() * 1024
 }
 
-/// Opens a stream with `many` watches on all keys, and reads only their creation responses.
+/// Opens a stream with `count` watches on all keys, and reads only their creation responses.
 async fn watches(
     channel: &Channel,
-    many: usize,
+    count: usize,
     start_revision: i64,
 ) -> (mpsc::Sender<pb::WatchRequest>, Streaming<pb::WatchResponse>) {
-    let (requests, stream) = mpsc::channel(many);
-    for _ in 0..many {
+    let (requests, stream) = mpsc::channel(count);
+    for _ in 0..count {
         let create = pb::WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
@@ -94,23 +94,23 @@ async fn watches(
         .max_decoding_message_size(1 << 30)
         .watch(ReceiverStream::new(stream))
         .await;
-    let mut answers = watching.unwrap().into_inner();
-    for _ in 0..many {
-        assert!(within(answers.message()).await.unwrap().unwrap().created);
+    let mut responses = watching.unwrap().into_inner();
+    for _ in 0..count {
+        assert!(with_timeout(responses.message()).await.unwrap().unwrap().created);
     }
-    (requests, answers)
+    (requests, responses)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
     let handle = member(&directory).await;
     // Exceed the in-memory history, so that watches from old revisions are served from disk.
     write(&handle, 6000).await;
     let last = handle.revision();
-    let (_asks, mut reader) = watches(&channel(&handle).await, 1, 0).await;
-    let before = resident();
+    let (_requests, mut reader) = watches(&channel(&handle).await, 1, 0).await;
+    let before = resident_bytes();
     let mut idle = vec![];
     for _ in 0..4 {
         idle.push(watches(&channel(&handle).await, 500, 0).await);
@@ -119,14 +119,14 @@ async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     // also count towards this process's memory.
     for _ in 0..40 {
         let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
-        let narrow =
+        let small_window =
             endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
-        idle.push(watches(&within(narrow.connect()).await.unwrap(), 1, 1).await);
+        idle.push(watches(&with_timeout(small_window.connect()).await.unwrap(), 1, 1).await);
     }
     let read = async {
         let mut next = last + 1;
         while next <= last + 2000 {
-            for event in within(reader.message()).await.unwrap().unwrap().events {
+            for event in with_timeout(reader.message()).await.unwrap().unwrap().events {
                 assert_eq!(event.kv.unwrap().mod_revision, next);
                 next += 1;
             }
@@ -134,26 +134,26 @@ async fn stalled_watchers_use_bounded_memory_and_do_not_block_others() {
     };
     tokio::join!(read, write(&handle, 2000));
     // The stalled watchers must not block other watches from reading history either.
-    let (_asks, mut late) = watches(&channel(&handle).await, 1, 2).await;
+    let (_requests, mut late) = watches(&channel(&handle).await, 1, 2).await;
     let mut next = 2;
     while next <= handle.revision() {
-        for event in within(late.message()).await.unwrap().unwrap().events {
+        for event in with_timeout(late.message()).await.unwrap().unwrap().events {
             assert_eq!(event.kv.unwrap().mod_revision, next);
             next += 1;
         }
     }
-    let more = resident().saturating_sub(before);
-    assert!(more < 150 << 20, "{} MiB more", more >> 20);
+    let growth = resident_bytes().saturating_sub(before);
+    assert!(growth < 150 << 20, "{} MiB more", growth >> 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
     let handle = member(&directory).await;
     let channel = channel(&handle).await;
     let client = LeaseClient::new(channel.clone());
-    let before = heap::begin();
+    let before = heap::reset_peak();
     // Every tenth lease has a short TTL.
     let grant = |id: i64| {
         let mut client = client.clone();
@@ -162,22 +162,25 @@ async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
             let ttl = if id % 10 == 0 { 2 } else { 3600 };
             client.lease_grant(pb::LeaseGrantRequest { ttl, id }).await.unwrap();
             // A short lease may have expired already.
-            let bound = kv.put(pb::PutRequest { lease: id, ..put(format!("k{id}"), "") }).await;
-            assert!(bound.is_ok() || id % 10 == 0, "{bound:?}");
+            let attached = kv.put(pb::PutRequest { lease: id, ..put(format!("k{id}"), "") }).await;
+            assert!(attached.is_ok() || id % 10 == 0, "{attached:?}");
         }
     };
-    stream::iter((1..=10_000).map(grant)).buffer_unordered(AT_ONCE).for_each(|()| async {}).await;
-    let long: BTreeSet<i64> = (1..=10_000).filter(|id| id % 10 != 0).collect();
+    stream::iter((1..=10_000).map(grant))
+        .buffer_unordered(CONCURRENCY)
+        .for_each(|()| async {})
+        .await;
+    let long_lived: BTreeSet<i64> = (1..=10_000).filter(|id| id % 10 != 0).collect();
     let listed =
         client.clone().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().into_inner().leases;
-    assert!(listed.iter().map(|lease| lease.id).collect::<BTreeSet<_>>().is_superset(&long));
-    let asks = long.clone().into_iter().map(|id| pb::LeaseKeepAliveRequest { id });
-    let mut answers =
-        client.clone().lease_keep_alive(stream::iter(asks)).await.unwrap().into_inner();
-    for id in &long {
-        let answer = within(answers.message()).await.unwrap().unwrap();
+    assert!(listed.iter().map(|lease| lease.id).collect::<BTreeSet<_>>().is_superset(&long_lived));
+    let requests = long_lived.clone().into_iter().map(|id| pb::LeaseKeepAliveRequest { id });
+    let mut responses =
+        client.clone().lease_keep_alive(stream::iter(requests)).await.unwrap().into_inner();
+    for id in &long_lived {
+        let response = with_timeout(responses.message()).await.unwrap().unwrap();
         assert_eq!(
-            (answer.id, answer.ttl),
+            (response.id, response.ttl),
             (*id, 3600),
             "each keep-alive gets a response, in request order"
         );
@@ -186,55 +189,57 @@ async fn ten_thousand_leases_use_bounded_memory_and_only_short_ones_expire() {
     for id in revoked {
         client.clone().lease_revoke(pb::LeaseRevokeRequest { id }).await.unwrap();
     }
-    let left: BTreeSet<i64> = long.into_iter().filter(|id| !revoked.contains(id)).collect();
-    let keys: BTreeSet<Bytes> = left.iter().map(|id| format!("k{id}").into()).collect();
+    let remaining: BTreeSet<i64> =
+        long_lived.into_iter().filter(|id| !revoked.contains(id)).collect();
+    let keys: BTreeSet<Bytes> = remaining.iter().map(|id| format!("k{id}").into()).collect();
     // The short leases expire, which deletes their keys.
-    within(async {
-        while handle.lease_leases().await.unwrap().leases.len() > left.len() {
+    with_timeout(async {
+        while handle.lease_leases().await.unwrap().leases.len() > remaining.len() {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    let there = handle.lease_leases().await.unwrap().leases;
-    assert_eq!(there.iter().map(|lease| lease.id).collect::<BTreeSet<_>>(), left);
-    let found = handle.range(everything()).await.unwrap().kvs;
-    assert_eq!(found.into_iter().map(|kv| kv.key).collect::<BTreeSet<_>>(), keys);
-    let more = heap::most().saturating_sub(before);
-    assert!(more < LEASES_BYTES_MAX, "{} KiB more", more >> 10);
+    let live = handle.lease_leases().await.unwrap().leases;
+    assert_eq!(live.iter().map(|lease| lease.id).collect::<BTreeSet<_>>(), remaining);
+    let fetched = handle.range(all_keys()).await.unwrap().kvs;
+    assert_eq!(fetched.into_iter().map(|kv| kv.key).collect::<BTreeSet<_>>(), keys);
+    let growth = heap::peak().saturating_sub(before);
+    assert!(growth < LEASES_BYTES_MAX, "{} KiB more", growth >> 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lease_does_not_keep_the_values_of_its_keys_in_memory() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
     let handle = member(&directory).await;
     let lease = handle.lease_grant(pb::LeaseGrantRequest { ttl: 3600, id: 0 }).await.unwrap().id;
-    let before = heap::begin();
+    let before = heap::reset_peak();
     for number in 0..40 {
         handle
             .put(pb::PutRequest { lease, ..put(format!("k{number}"), vec![b'v'; 1_500_000]) })
             .await
             .unwrap();
     }
-    let more = heap::most().saturating_sub(before);
-    assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
+    let growth = heap::peak().saturating_sub(before);
+    assert!(growth < VALUES_BYTES_MAX, "{} KiB more", growth >> 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_values_do_not_stay_in_memory() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
     let handle = member(&directory).await;
-    let before = heap::begin();
+    let before = heap::reset_peak();
     for number in 0..40 {
         handle.put(put(format!("k{number}"), vec![b'v'; 1_500_000])).await.unwrap();
     }
-    let more = heap::most().saturating_sub(before);
-    assert!(more < VALUES_BYTES_MAX, "{} KiB more", more >> 10);
+    let growth = heap::peak().saturating_sub(before);
+    assert!(growth < VALUES_BYTES_MAX, "{} KiB more", growth >> 10);
 }
 
-async fn three(directory: &tempfile::TempDir) -> Vec<Running> {
-    let ports: Vec<_> = ["a", "b", "c"].into_iter().map(|name| (name, own_address())).collect();
+async fn start_three_members(directory: &tempfile::TempDir) -> Vec<Running> {
+    let ports: Vec<_> =
+        ["a", "b", "c"].into_iter().map(|name| (name, unique_loopback_address())).collect();
     let cluster: Vec<_> =
         ports.iter().map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380"))).collect();
     let start = |(name, ip): &(&str, std::net::IpAddr)| {
@@ -246,62 +251,63 @@ async fn three(directory: &tempfile::TempDir) -> Vec<Running> {
     };
     let members = futures::future::join_all(ports.iter().map(start)).await;
     for member in &members {
-        within(member.ready()).await.unwrap();
+        with_timeout(member.ready()).await.unwrap();
     }
     members
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
-    let members = three(&directory).await;
+    let members = start_three_members(&directory).await;
     let mut clients = vec![];
     for member in &members {
         clients.push(KvClient::new(channel(member).await));
     }
     // With the key and protobuf overhead, a value of this size exceeds the 1.5 MiB request limit by
     // one byte.
-    let most = 1536 * 1024 - 8;
+    let max_bytes = 1536 * 1024 - 8;
     let value = |size: usize| vec![u8::try_from(size % 251).unwrap(); size];
-    assert_eq!(put("key", value(most)).encoded_len(), 1536 * 1024 + 1);
-    for (round, size) in [8, 1024, 100_000, most - 1].into_iter().enumerate() {
-        within(clients[round % 3].put(put("key", value(size)))).await.unwrap();
+    assert_eq!(put("key", value(max_bytes)).encoded_len(), 1536 * 1024 + 1);
+    for (round, size) in [8, 1024, 100_000, max_bytes - 1].into_iter().enumerate() {
+        with_timeout(clients[round % 3].put(put("key", value(size)))).await.unwrap();
         for client in &mut clients {
-            let found =
-                within(client.range(pb::RangeRequest { key: "key".into(), ..Default::default() }))
-                    .await
-                    .unwrap();
-            assert!(found.into_inner().kvs[0].value == value(size), "{size} bytes");
+            let fetched = with_timeout(
+                client.range(pb::RangeRequest { key: "key".into(), ..Default::default() }),
+            )
+            .await
+            .unwrap();
+            assert!(fetched.into_inner().kvs[0].value == value(size), "{size} bytes");
         }
     }
     let before = members[0].revision();
     for client in &mut clients {
-        for size in [most, 1_900_000] {
-            let refused = within(client.put(put("large", value(size)))).await.unwrap_err();
+        for size in [max_bytes, 1_900_000] {
+            let rejected = with_timeout(client.put(put("large", value(size)))).await.unwrap_err();
             assert_eq!(
-                (refused.code(), refused.message()),
+                (rejected.code(), rejected.message()),
                 (Code::InvalidArgument, "etcdserver: request is too large")
             );
         }
         // A message over the gRPC limit is rejected with the error text that Go clients expect.
-        let refused = within(client.put(put("large", value(3_000_000)))).await.unwrap_err();
-        let known = "grpc: received message larger than max (3000012 vs. 2097152)";
-        assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, known));
+        let rejected = with_timeout(client.put(put("large", value(3_000_000)))).await.unwrap_err();
+        let expected = "grpc: received message larger than max (3000012 vs. 2097152)";
+        assert_eq!((rejected.code(), rejected.message()), (Code::ResourceExhausted, expected));
     }
     // The limit also applies to a transaction's total size.
-    let part = |number: usize| pb::RequestOp {
+    let operation = |number: usize| pb::RequestOp {
         request: Some(pb::request_op::Request::RequestPut(put(
             format!("large{number}"),
             value(400_000),
         ))),
     };
-    let txn = pb::TxnRequest { success: (0..4).map(part).collect(), ..Default::default() };
+    let txn = pb::TxnRequest { success: (0..4).map(operation).collect(), ..Default::default() };
     assert_eq!(members[1].txn(txn).await, Err(Error::RequestTooLarge));
     for member in &members {
-        let found = member.range(everything()).await.unwrap();
+        let fetched = member.range(all_keys()).await.unwrap();
         assert_eq!(
-            (found.kvs.len(), found.header.unwrap().revision),
+            (fetched.kvs.len(), fetched.header.unwrap().revision),
             (1, before),
             "the rejected requests store nothing"
         );
@@ -312,7 +318,7 @@ async fn values_up_to_request_limit_round_trip_and_larger_ones_are_rejected() {
 /// freed some space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_over_quota_waits_for_running_compaction() {
-    let _alone = ALONE.lock().await;
+    let _serial = SERIAL.lock().await;
     let directory = tempfile::tempdir().unwrap();
     let small = |options: &mut Options| {
         options.quota_bytes = 300_000;
@@ -325,6 +331,8 @@ async fn write_over_quota_waits_for_running_compaction() {
         .await
         .unwrap();
     for number in 0..150 {
-        within(handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024]))).await.unwrap();
+        with_timeout(handle.put(put(format!("k{}", number % 100), vec![b'v'; 1024])))
+            .await
+            .unwrap();
     }
 }

@@ -15,9 +15,9 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 mod common;
-use common::{Running, own_address};
+use common::{Running, unique_loopback_address};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn get(serializable: bool) -> pb::RangeRequest {
     pb::RangeRequest { key: "k".into(), serializable, ..Default::default() }
@@ -26,14 +26,14 @@ fn get(serializable: bool) -> pb::RangeRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fail_points_block_the_same_requests_as_in_etcd() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
+    let ip = unique_loopback_address();
     let client = SocketAddr::new(ip, 2379);
     let peer = SocketAddr::new(ip, 2380);
     let mut options = Options::new("a", directory.path().join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
     options.leaves_to_defragment = true;
     let handle = Running(Service::start(options).await.unwrap());
-    tokio::time::timeout(DEADLINE, handle.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, handle.ready()).await.unwrap().unwrap();
     handle.range(get(false)).await.unwrap();
 
     // Reads must block too. Otherwise a test client keeps issuing writes with unknown outcomes, too
@@ -64,20 +64,20 @@ async fn fail_points_block_the_same_requests_as_in_etcd() {
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(channel);
     let defragmenting =
         async { while maintenance.defragment(pb::DefragmentRequest {}).await.is_ok() {} };
-    let looking = async {
-        let mut is_left = false;
-        let mut is_held_up = false;
-        while !(is_left && is_held_up) {
+    let probing = async {
+        let mut was_not_serving = false;
+        let mut was_blocked = false;
+        while !(was_not_serving && was_blocked) {
             let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
-            is_left |= response.status() == ServingStatus::NotServing;
-            is_held_up |= handle.range(get(true)).now_or_never().is_none();
+            was_not_serving |= response.status() == ServingStatus::NotServing;
+            was_blocked |= handle.range(get(true)).now_or_never().is_none();
         }
     };
-    let seen = async {
-        tokio::select! { () = defragmenting => false, () = looking => true }
+    let observed = async {
+        tokio::select! { () = defragmenting => false, () = probing => true }
     };
     assert!(
-        tokio::time::timeout(DEADLINE, seen).await.unwrap(),
+        tokio::time::timeout(TIMEOUT, observed).await.unwrap(),
         "the health check fails during defragmentation"
     );
     fail_points::set("defragBeforeCopy", "off").unwrap();

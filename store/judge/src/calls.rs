@@ -11,33 +11,35 @@ use crate::history::{Answer, Call, Key, Outcome, Step, Value};
 const KEYS: Key = 5;
 
 /// The last mod revision that a client observed for each key; 0 if the key did not exist.
+#[deprecated(note = "Seen=>LastRevisions")]
 pub type Seen = BTreeMap<Key, i64>;
 
-/// Generates a random request. Each written value is obtained by incrementing `next`.
-pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
-    let mut fresh = || {
-        *next += 1;
-        *next
+/// Generates a random request. Each written value is obtained by incrementing `counter`.
+#[deprecated(note = "draw=>generate_call")]
+pub fn draw(random: &mut StdRng, counter: &mut Value, last_revisions: &Seen) -> Call {
+    let mut next_value = || {
+        *counter += 1;
+        *counter
     };
     let key = random.random_range(0..KEYS);
-    let other = (key + random.random_range(1..KEYS)) % KEYS;
-    let last = |key: Key| seen.get(&key).copied().unwrap_or(0);
+    let other_key = (key + random.random_range(1..KEYS)) % KEYS;
+    let last_revision = |key: Key| last_revisions.get(&key).copied().unwrap_or(0);
     let single = |step| Call { success: vec![step], ..Call::default() };
     match random.random_range(0..10) {
-        0..=2 => single(Step::Put(key, fresh())),
+        0..=2 => single(Step::Put(key, next_value())),
         3..=4 => single(Step::Get(key)),
         5 => single(Step::Delete(key)),
         6..=7 => Call {
             transaction: true,
-            compares: vec![(key, last(key))],
-            success: vec![Step::Put(key, fresh()), Step::Get(other)],
+            compares: vec![(key, last_revision(key))],
+            success: vec![Step::Put(key, next_value()), Step::Get(other_key)],
             failure: vec![Step::Get(key)],
         },
         8 => Call {
             transaction: true,
-            compares: vec![(key, last(key)), (other, last(other))],
-            success: vec![Step::Put(key, fresh()), Step::Put(other, fresh())],
-            failure: vec![Step::Delete(key), Step::Get(other)],
+            compares: vec![(key, last_revision(key)), (other_key, last_revision(other_key))],
+            success: vec![Step::Put(key, next_value()), Step::Put(other_key, next_value())],
+            failure: vec![Step::Delete(key), Step::Get(other_key)],
         },
         _ => Call {
             transaction: true,
@@ -47,15 +49,16 @@ pub fn draw(random: &mut StdRng, next: &mut Value, seen: &Seen) -> Call {
     }
 }
 
-/// Updates `seen` from a response.
-pub fn remember(seen: &mut Seen, call: &Call, answer: &Answer) {
-    let steps = if answer.succeeded { &call.success } else { &call.failure };
-    for (step, outcome) in steps.iter().zip(&answer.outcomes) {
+/// Updates `last_revisions` from a response.
+#[deprecated(note = "remember=>record_revisions")]
+pub fn remember(last_revisions: &mut Seen, call: &Call, response: &Answer) {
+    let steps = if response.succeeded { &call.success } else { &call.failure };
+    for (step, outcome) in steps.iter().zip(&response.outcomes) {
         match (step, outcome) {
-            (Step::Put(key, _), _) => drop(seen.insert(*key, answer.revision)),
-            (Step::Delete(key), _) => drop(seen.remove(key)),
-            (Step::Get(key), Outcome::Got(found)) => {
-                seen.insert(*key, found.map_or(0, |entry| entry.modified));
+            (Step::Put(key, _), _) => drop(last_revisions.insert(*key, response.revision)),
+            (Step::Delete(key), _) => drop(last_revisions.remove(key)),
+            (Step::Get(key), Outcome::Got(current)) => {
+                last_revisions.insert(*key, current.map_or(0, |entry| entry.mod_revision));
             }
             _ => {}
         }

@@ -17,9 +17,9 @@ pub type Value = u64;
 pub struct Entry {
     pub value: Value,
     /// The revision that created the key.
-    pub created: i64,
+    pub create_revision: i64,
     /// The revision that wrote the value.
-    pub modified: i64,
+    pub mod_revision: i64,
     /// Number of writes since the key was created.
     pub version: i64,
 }
@@ -57,6 +57,7 @@ pub enum Outcome {
 
 /// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[deprecated(note = "Answer=>CallResponse")]
 pub struct Answer {
     /// The store's revision.
     pub revision: i64,
@@ -71,9 +72,10 @@ pub struct Answer {
 pub struct Operation {
     pub call: Call,
     /// Logical time of the invocation.
-    pub begin: u64,
+    pub invoked_at: u64,
     /// Logical time of completion, and the response. If `None`, the request may have taken effect
-    /// at any time after `begin`, or never.
+    /// at any time after `invoked_at`, or never.
+    #[deprecated(note = "end=>completion")]
     pub end: Option<(u64, Answer)>,
 }
 
@@ -97,35 +99,39 @@ impl History {
     }
 
     /// Records an invocation. Returns the ID under which to record its outcome.
+    #[deprecated(note = "begin=>record_invocation")]
     pub fn begin(&self, client: &str, call: Call) -> u64 {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
-        let begin = inner.clock;
-        self.trace.note(format_args!("{client} sends {begin}: {call:?}"));
-        inner.operations.insert(begin, Operation { call, begin, end: None });
-        begin
+        let invoked_at = inner.clock;
+        self.trace.note(format_args!("{client} sends {invoked_at}: {call:?}"));
+        inner.operations.insert(invoked_at, Operation { call, invoked_at, end: None });
+        invoked_at
     }
 
     /// Records a response.
-    pub fn answered(&self, number: u64, answer: Answer) {
+    #[deprecated(note = "answered=>record_response")]
+    pub fn answered(&self, id: u64, response: Answer) {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
-        self.trace.note(format_args!("response to {number}: {answer:?}"));
-        inner.last_revision = inner.last_revision.max(answer.revision);
-        if let Some(operation) = inner.operations.get_mut(&number) {
-            operation.end = Some((inner.clock, answer));
+        self.trace.note(format_args!("response to {id}: {response:?}"));
+        inner.last_revision = inner.last_revision.max(response.revision);
+        if let Some(operation) = inner.operations.get_mut(&id) {
+            operation.end = Some((inner.clock, response));
         }
     }
 
     /// Logs that a request's outcome is indeterminate.
-    pub fn unknown(&self, number: u64, error: &dyn std::error::Error) {
-        self.trace.note(format_args!("no response to {number}: {error}"));
+    #[deprecated(note = "unknown=>record_indeterminate")]
+    pub fn unknown(&self, id: u64, error: &dyn std::error::Error) {
+        self.trace.note(format_args!("no response to {id}: {error}"));
     }
 
     /// Removes a request that definitely had no effect.
-    pub fn refused(&self, number: u64) {
-        self.trace.note(format_args!("rejection of {number}"));
-        self.inner.lock().operations.remove(&number);
+    #[deprecated(note = "refused=>record_rejection")]
+    pub fn refused(&self, id: u64) {
+        self.trace.note(format_args!("rejection of {id}"));
+        self.inner.lock().operations.remove(&id);
     }
 
     /// The highest revision returned to any client.

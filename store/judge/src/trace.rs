@@ -12,20 +12,22 @@ use parking_lot::Mutex;
 pub struct Trace {
     now_ms: AtomicU64,
     text: Mutex<String>,
-    begun: Option<Instant>,
+    started_at: Option<Instant>,
 }
 
 impl Trace {
-    /// Creates a trace that uses real time, measured from `begun`.
-    pub fn since(begun: Instant) -> Self {
-        Self { begun: Some(begun), ..Self::default() }
+    /// Creates a trace that uses real time, measured from `started_at`.
+    #[deprecated(note = "since=>with_real_time")]
+    pub fn since(started_at: Instant) -> Self {
+        Self { started_at: Some(started_at), ..Self::default() }
     }
 
     /// Milliseconds since the start of the run.
     pub fn now_ms(&self) -> u64 {
-        let passed =
-            |begun: Instant| u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.begun.map_or_else(|| self.now_ms.load(Ordering::SeqCst), passed)
+        let elapsed_ms = |started_at: Instant| {
+            u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+        };
+        self.started_at.map_or_else(|| self.now_ms.load(Ordering::SeqCst), elapsed_ms)
     }
 
     /// Advances the simulated clock by one millisecond and returns the new time.
@@ -34,6 +36,7 @@ impl Trace {
     }
 
     /// Adds a line.
+    #[deprecated(note = "note=>log")]
     pub fn note(&self, line: std::fmt::Arguments<'_>) {
         let now = self.now_ms();
         // Writing to a `String` cannot fail.

@@ -27,8 +27,8 @@ pub fn to_entry(kv: &KeyValue) -> Option<Entry> {
     let value = std::str::from_utf8(&kv.value).ok()?.parse().ok()?;
     Some(Entry {
         value,
-        created: kv.create_revision,
-        modified: kv.mod_revision,
+        create_revision: kv.create_revision,
+        mod_revision: kv.mod_revision,
         version: kv.version,
     })
 }
@@ -42,22 +42,23 @@ pub fn to_request(call: &Call) -> Request {
 }
 
 /// Converts an etcd response to the `Answer` that the history records.
+#[deprecated(note = "answer=>to_response")]
 pub fn answer(response: Response) -> Answer {
     let revision =
         |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
     let revision = match response {
-        Response::ResponsePut(ref answer) => revision(&answer.header),
-        Response::ResponseRange(ref answer) => revision(&answer.header),
-        Response::ResponseDeleteRange(ref answer) => revision(&answer.header),
-        Response::ResponseTxn(answer) => {
-            let outcomes = answer
+        Response::ResponsePut(ref inner) => revision(&inner.header),
+        Response::ResponseRange(ref inner) => revision(&inner.header),
+        Response::ResponseDeleteRange(ref inner) => revision(&inner.header),
+        Response::ResponseTxn(inner) => {
+            let outcomes = inner
                 .responses
                 .into_iter()
                 .filter_map(|response| outcome(response.response?))
                 .collect();
             return Answer {
-                revision: revision(&answer.header),
-                succeeded: answer.succeeded,
+                revision: revision(&inner.header),
+                succeeded: inner.succeeded,
                 outcomes,
             };
         }
@@ -66,10 +67,10 @@ pub fn answer(response: Response) -> Answer {
 }
 
 fn transaction(call: &Call) -> pb::TxnRequest {
-    let condition = |(of, revision): &(Key, i64)| pb::Compare {
+    let condition = |(key_index, revision): &(Key, i64)| pb::Compare {
         result: compare::CompareResult::Equal as i32,
         target: compare::CompareTarget::Mod as i32,
-        key: key(*of),
+        key: key(*key_index),
         target_union: Some(compare::TargetUnion::ModRevision(*revision)),
         ..Default::default()
     };
@@ -85,17 +86,17 @@ fn transaction(call: &Call) -> pb::TxnRequest {
 
 fn request(step: &Step) -> Request {
     match step {
-        Step::Put(to, new) => Request::RequestPut(pb::PutRequest {
-            key: key(*to),
-            value: value(*new),
+        Step::Put(index, new_value) => Request::RequestPut(pb::PutRequest {
+            key: key(*index),
+            value: value(*new_value),
             ..Default::default()
         }),
-        Step::Delete(of) => Request::RequestDeleteRange(pb::DeleteRangeRequest {
-            key: key(*of),
+        Step::Delete(index) => Request::RequestDeleteRange(pb::DeleteRangeRequest {
+            key: key(*index),
             ..Default::default()
         }),
-        Step::Get(of) => {
-            Request::RequestRange(pb::RangeRequest { key: key(*of), ..Default::default() })
+        Step::Get(index) => {
+            Request::RequestRange(pb::RangeRequest { key: key(*index), ..Default::default() })
         }
     }
 }
@@ -103,10 +104,8 @@ fn request(step: &Step) -> Request {
 fn outcome(response: Response) -> Option<Outcome> {
     match response {
         Response::ResponsePut(_) => Some(Outcome::Put),
-        Response::ResponseDeleteRange(answer) => Some(Outcome::Deleted(answer.deleted)),
-        Response::ResponseRange(answer) => {
-            Some(Outcome::Got(answer.kvs.first().and_then(to_entry)))
-        }
+        Response::ResponseDeleteRange(inner) => Some(Outcome::Deleted(inner.deleted)),
+        Response::ResponseRange(inner) => Some(Outcome::Got(inner.kvs.first().and_then(to_entry))),
         Response::ResponseTxn(_) => None,
     }
 }

@@ -8,7 +8,7 @@ use kontiki_store::Handle;
 
 /// A loopback address that no other cluster in this or another test process uses. This avoids
 /// ephemeral ports, which an outgoing connection could take while a member is down.
-pub fn own_address() -> IpAddr {
+pub fn unique_loopback_address() -> IpAddr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     let process = std::process::id() % 0xbf00;
     let [.., high, low] = process.to_be_bytes();

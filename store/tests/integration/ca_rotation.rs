@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use crate::certificates::certificates;
-use crate::members::{Cluster, DEADLINE};
+use crate::members::{Cluster, TIMEOUT};
 
 fn ca(files: &TlsFiles) -> &Path {
     files.ca.as_deref().unwrap()
@@ -36,7 +36,7 @@ async fn open(connector: &Connector, url: &str) -> std::io::Result<Connection> {
     let mut connection = connector.connect(url).await?;
     connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
     connection.flush().await?;
-    timeout(DEADLINE, connection.read_u8()).await.unwrap()?;
+    timeout(TIMEOUT, connection.read_u8()).await.unwrap()?;
     Ok(connection)
 }
 
@@ -50,7 +50,7 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
         }
     };
     write_everywhere().await;
-    let own = &cluster.tls;
+    let current = &cluster.tls;
     let directory = tempfile::tempdir().unwrap();
     let new = certificates(
         directory.path(),
@@ -58,17 +58,17 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
     );
     let both = directory.path().join("both.pem");
     let old = directory.path().join("old.pem");
-    replace(&both, &[ca(own), ca(&new)]);
-    replace(&old, &[own.cert.as_path(), own.key.as_path()]);
+    replace(&both, &[ca(current), ca(&new)]);
+    replace(&old, &[current.cert.as_path(), current.key.as_path()]);
     let removed = connector(&both, &old, &old);
-    let reissued = connector(ca(own), &new.cert, &new.key);
+    let reissued = connector(ca(current), &new.cert, &new.key);
     let (client, peer) = cluster.addresses[0];
     let urls = [client, peer].map(|address| format!("https://{address}"));
 
     let is_done = AtomicBool::new(false);
     let rotate = async {
         assert!(open(&reissued, &urls[0]).await.is_err(), "the new CA is not trusted yet");
-        replace(ca(own), &[both.as_path()]);
+        replace(ca(current), &[both.as_path()]);
         let mut connections = Vec::new();
         for url in &urls {
             // The member ends the first connection. The client ends the second, which has the
@@ -76,13 +76,13 @@ async fn ca_rotation_fails_no_write_and_ends_connections_of_the_old_ca() {
             connections.push(open(&removed, url).await.unwrap());
             connections.push(open(&reissued, url).await.unwrap());
         }
-        replace(&own.cert, &[new.cert.as_path()]);
-        replace(&own.key, &[new.key.as_path()]);
+        replace(&current.cert, &[new.cert.as_path()]);
+        replace(&current.key, &[new.key.as_path()]);
         write_everywhere().await;
-        replace(ca(own), &[ca(&new)]);
+        replace(ca(current), &[ca(&new)]);
         for mut connection in connections {
             assert!(
-                timeout(DEADLINE, connection.read_to_end(&mut Vec::new())).await.is_ok(),
+                timeout(TIMEOUT, connection.read_to_end(&mut Vec::new())).await.is_ok(),
                 "the connection stays open"
             );
         }

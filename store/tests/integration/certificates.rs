@@ -7,11 +7,11 @@ use kontiki_store::TlsFiles;
 /// Generates a CA and a client and server certificate for the user `root`, valid for these host
 /// names, socket names and addresses.
 pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
-    let authority_key = rcgen::KeyPair::generate().unwrap();
-    let mut authority = rcgen::CertificateParams::new(vec![]).unwrap();
-    authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let authority_cert = authority.self_signed(&authority_key).unwrap();
-    let issuer = rcgen::Issuer::new(authority, authority_key);
+    let ca_key = rcgen::KeyPair::generate().unwrap();
+    let mut ca = rcgen::CertificateParams::new(vec![]).unwrap();
+    ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let ca_cert = ca.self_signed(&ca_key).unwrap();
+    let issuer = rcgen::Issuer::new(ca, ca_key);
     let key = rcgen::KeyPair::generate().unwrap();
     let mut member =
         rcgen::CertificateParams::new(names.iter().map(ToString::to_string).collect::<Vec<_>>())
@@ -25,5 +25,5 @@ pub fn certificates(directory: &Path, names: &[impl ToString]) -> TlsFiles {
     };
     let cert = write("cert.pem", cert.pem());
     let key = write("key.pem", key.serialize_pem());
-    TlsFiles::mutual(cert, key, write("ca.pem", authority_cert.pem()))
+    TlsFiles::mutual(cert, key, write("ca.pem", ca_cert.pem()))
 }

@@ -12,7 +12,7 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Address, ClientFiles, DiscoveryError, Handle, Relay, Remote};
 
-use crate::members::{Cluster, DEADLINE};
+use crate::members::{Cluster, TIMEOUT};
 
 impl Cluster {
     /// Returns a gRPC client for all members.
@@ -38,8 +38,8 @@ fn put(key: &str, value: &str) -> pb::PutRequest {
 
 async fn get(handle: &Handle, key: &str) -> Option<String> {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    let found = tokio::time::timeout(DEADLINE, handle.range(request)).await.unwrap().unwrap();
-    found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
+    let fetched = tokio::time::timeout(TIMEOUT, handle.range(request)).await.unwrap().unwrap();
+    fetched.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
 }
 
 async fn wait_for_revision(handle: &Handle, revision: i64) {
@@ -56,7 +56,7 @@ async fn wait_for_revision(handle: &Handle, revision: i64) {
             progress.recv().await.unwrap();
         }
     };
-    tokio::time::timeout(DEADLINE, waiting).await.unwrap();
+    tokio::time::timeout(TIMEOUT, waiting).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -111,7 +111,7 @@ async fn peer_traffic_is_counted_in_metrics() {
             cluster.member(leader).put(put("k", &value)).await.unwrap();
         }
     };
-    tokio::time::timeout(DEADLINE, counting).await.unwrap();
+    tokio::time::timeout(TIMEOUT, counting).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -136,13 +136,14 @@ async fn watch_and_writes_survive_leader_loss() {
         cluster.member(other).put(put(&format!("k{number:02}"), "1")).await.unwrap();
     }
     assert_ne!(cluster.leader(Some(lost)).await, leader);
-    let mut seen = Vec::new();
-    while seen.len() < 40 {
-        let response = tokio::time::timeout(DEADLINE, watch.recv()).await.unwrap().unwrap();
-        seen.extend(response.events.into_iter().map(|event| event.kv.unwrap().key));
+    let mut received = Vec::new();
+    while received.len() < 40 {
+        let response = tokio::time::timeout(TIMEOUT, watch.recv()).await.unwrap().unwrap();
+        received.extend(response.events.into_iter().map(|event| event.kv.unwrap().key));
     }
-    let wanted: Vec<bytes::Bytes> = (0..40).map(|number| format!("k{number:02}").into()).collect();
-    assert_eq!(seen, wanted, "each event once and in order");
+    let expected: Vec<bytes::Bytes> =
+        (0..40).map(|number| format!("k{number:02}").into()).collect();
+    assert_eq!(received, expected, "each event once and in order");
     cluster.start_member(leader).await;
     assert_eq!(get(cluster.member(leader), "k39").await.as_deref(), Some("1"));
 }
@@ -155,8 +156,8 @@ async fn follower_reports_no_leader_when_leader_loses_quorum() {
         cluster.stop_member((leader + lost) % 4).await;
     }
     let mut leadership = cluster.member((leader + 3) % 4).leadership();
-    let leader_lost = leadership.wait_for(|seen| seen.leader_id.is_none());
-    tokio::time::timeout(DEADLINE, leader_lost).await.unwrap().unwrap();
+    let leader_lost = leadership.wait_for(|observed| observed.leader_id.is_none());
+    tokio::time::timeout(TIMEOUT, leader_lost).await.unwrap().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,13 +176,13 @@ async fn a_member_far_behind_gets_a_snapshot() {
             number += 1;
         }
     };
-    tokio::time::timeout(6 * DEADLINE, writing).await.unwrap();
+    tokio::time::timeout(6 * TIMEOUT, writing).await.unwrap();
     let revision = cluster.member(leader).revision();
-    let wanted = cluster.member(leader).hash_kv(revision).await.unwrap();
+    let expected = cluster.member(leader).hash_kv(revision).await.unwrap();
     cluster.start_member(behind).await;
     wait_for_revision(cluster.member(behind), revision).await;
-    let found = cluster.member(behind).hash_kv(revision).await.unwrap();
-    assert_eq!(found.hash, wanted.hash);
+    let actual = cluster.member(behind).hash_kv(revision).await.unwrap();
+    assert_eq!(actual.hash, expected.hash);
     let name = format!("m{behind}/state/CURRENT");
     let current = std::fs::read_to_string(cluster.directory.path().join(name)).unwrap();
     assert_ne!(current, "state-0", "the snapshot replaced the state directory");
@@ -205,13 +206,13 @@ async fn a_member_far_behind_gets_a_snapshot() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, counting).await.unwrap();
+    tokio::time::timeout(TIMEOUT, counting).await.unwrap();
     cluster.member(behind).put(put("after", "1")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn initial_member_may_start_late_but_not_after_data_loss() {
-    let mut cluster = Cluster::planned(3);
+    let mut cluster = Cluster::new_stopped(3);
     cluster.start_member(0).await;
     cluster.start_member(1).await;
     cluster.member(0).put(put("a", "1")).await.unwrap();
@@ -219,24 +220,24 @@ async fn initial_member_may_start_late_but_not_after_data_loss() {
     late.initial_cluster_state = kontiki_store::ClusterState::Existing;
     kontiki_store::Service::refuse_wiped_member(&late).await.unwrap();
     cluster.start_member(2).await;
-    let introduced = async {
+    let published = async {
         while cluster.member(0).members().iter().any(|member| member.client_ur_ls.is_empty()) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, introduced).await.unwrap();
+    tokio::time::timeout(TIMEOUT, published).await.unwrap();
     cluster.stop_member(2).await;
     std::fs::remove_dir_all(cluster.directory.path().join("m2")).unwrap();
     for _ in 0..2 {
-        let refused = cluster.try_start_member(2).await.unwrap_err().to_string();
-        assert!(refused.contains("has already been bootstrapped"), "{refused}");
+        let rejected = cluster.try_start_member(2).await.unwrap_err().to_string();
+        assert!(rejected.contains("has already been bootstrapped"), "{rejected}");
     }
 
     let mut joining = cluster.options(2);
     joining.initial_cluster_state = kontiki_store::ClusterState::Existing;
-    let refused =
+    let rejected =
         kontiki_store::Service::refuse_wiped_member(&joining).await.unwrap_err().to_string();
-    assert!(refused.contains("has already been bootstrapped"), "{refused}");
+    assert!(rejected.contains("has already been bootstrapped"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,12 +249,12 @@ async fn single_member_keeps_keys_and_leases_across_restart() {
     cluster.stop_member(0).await;
     cluster.start_member(0).await;
     assert_eq!(get(cluster.member(0), "a").await.as_deref(), Some("1"));
-    let time = cluster
+    let time_to_live = cluster
         .member(0)
         .lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: true })
         .await
         .unwrap();
-    assert_eq!(time.keys, vec![bytes::Bytes::from_static(b"b")]);
+    assert_eq!(time_to_live.keys, vec![bytes::Bytes::from_static(b"b")]);
     cluster.member(0).lease_revoke(pb::LeaseRevokeRequest { id: 5 }).await.unwrap();
     assert_eq!(get(cluster.member(0), "b").await, None);
 }
@@ -270,7 +271,7 @@ async fn member_raises_nospace_alarm_when_write_via_peer_exceeds_its_quota() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, raised).await.unwrap();
+    tokio::time::timeout(TIMEOUT, raised).await.unwrap();
     assert_eq!(cluster.member(1).put(put("a", "1")).await, Err(Error::NoSpace));
 }
 
@@ -281,21 +282,21 @@ async fn restart_waits_for_previous_member_to_release_its_files() {
     let reader = cluster.member(0).clone();
     cluster.stop_member(0).await;
     // A handle of the stopped member still holds its files, and releases them during the restart.
-    let letting_go = std::thread::spawn(move || {
+    let releasing = std::thread::spawn(move || {
         std::thread::park_timeout(Duration::from_millis(200));
         drop(reader);
     });
     cluster.start_member(0).await;
-    letting_go.join().unwrap();
+    releasing.join().unwrap();
     assert_eq!(get(cluster.member(0), "a").await.as_deref(), Some("1"));
 }
 
 /// Counts connection attempts to a stopped member's address.
-async fn count_visits(address: SocketAddr, visits: Arc<AtomicUsize>) {
+async fn count_connections(address: SocketAddr, attempts: Arc<AtomicUsize>) {
     let listener = tokio::net::TcpListener::bind(address).await.unwrap();
-    while let Ok((visitor, _)) = listener.accept().await {
-        visits.fetch_add(1, Ordering::Relaxed);
-        drop(visitor);
+    while let Ok((connection, _)) = listener.accept().await {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        drop(connection);
     }
 }
 
@@ -303,22 +304,22 @@ async fn count_visits(address: SocketAddr, visits: Arc<AtomicUsize>) {
 async fn reconnects_to_stopped_member_are_rate_limited() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader(None).await;
-    let gone = (leader + 1) % 3;
-    cluster.stop_member(gone).await;
-    let visits = Arc::new(AtomicUsize::new(0));
-    let counting = tokio::spawn(count_visits(cluster.addresses[gone].1, visits.clone()));
-    let begin = std::time::Instant::now();
+    let stopped = (leader + 1) % 3;
+    cluster.stop_member(stopped).await;
+    let attempts = Arc::new(AtomicUsize::new(0));
+    let counting = tokio::spawn(count_connections(cluster.addresses[stopped].1, attempts.clone()));
+    let started_at = std::time::Instant::now();
     for number in 0..100 {
         cluster.member(leader).put(put("k", &number.to_string())).await.unwrap();
     }
     counting.abort();
     // Heartbeats reconnect ten times per second, and streams at most that often. Without backoff
     // there would be thousands of attempts.
-    let visits = visits.load(Ordering::Relaxed);
-    let bound = 60 + 40 * usize::try_from(begin.elapsed().as_secs()).unwrap();
+    let attempts = attempts.load(Ordering::Relaxed);
+    let max_attempts = 60 + 40 * usize::try_from(started_at.elapsed().as_secs()).unwrap();
     assert!(
-        visits > 0 && visits < bound,
-        "{visits} connection attempts, expected more than 0 and fewer than {bound}"
+        attempts > 0 && attempts < max_attempts,
+        "{attempts} connection attempts, expected more than 0 and fewer than {max_attempts}"
     );
 }
 
@@ -326,8 +327,12 @@ async fn reconnects_to_stopped_member_are_rate_limited() {
 async fn remote_client_supports_keys_leases_watches_and_compaction() {
     let cluster = Cluster::start(1).await;
     let remote = cluster.remote();
-    let leader =
-        remote.leadership().wait_for(|seen| seen.leader_id.is_some()).await.unwrap().leader_id;
+    let leader = remote
+        .leadership()
+        .wait_for(|observed| observed.leader_id.is_some())
+        .await
+        .unwrap()
+        .leader_id;
     assert_eq!(leader, Some(cluster.member(0).member_id()));
     assert_eq!(remote.member_list().await.unwrap().members.len(), 1);
     assert_eq!(remote.put(put("", "")).await, Err(Error::EmptyKey));
@@ -353,12 +358,12 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
             .count,
         0
     );
-    let mut from_then = remote.watch(all(revision)).await.unwrap();
-    for watch in [&mut from_now, &mut from_then] {
-        let mut seen = Vec::new();
-        while seen.len() < 2 {
-            let response = tokio::time::timeout(DEADLINE, watch.recv()).await.unwrap().unwrap();
-            seen.extend(
+    let mut from_past = remote.watch(all(revision)).await.unwrap();
+    for watch in [&mut from_now, &mut from_past] {
+        let mut observed = Vec::new();
+        while observed.len() < 2 {
+            let response = tokio::time::timeout(TIMEOUT, watch.recv()).await.unwrap().unwrap();
+            observed.extend(
                 response
                     .events
                     .into_iter()
@@ -366,7 +371,7 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
             );
         }
         assert_eq!(
-            seen,
+            observed,
             [(0, revision), (1, revision + 1)],
             "a put event, then a delete event from the lease revocation"
         );
@@ -387,16 +392,14 @@ async fn remote_client_supports_keys_leases_watches_and_compaction() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_certificate_authenticates_user_only_if_enabled() {
     for certificates_name_users in [false, true] {
-        let mut cluster = Cluster { certificates_name_users, ..Cluster::planned(1) };
+        let mut cluster = Cluster { certificates_name_users, ..Cluster::new_stopped(1) };
         cluster.start_member(0).await;
         cluster.member(0).ready().await.unwrap();
         let read = |path: &PathBuf| std::fs::read_to_string(path).unwrap();
         let identity =
             tonic::transport::Identity::from_pem(read(&cluster.tls.cert), read(&cluster.tls.key));
-        let authority =
-            tonic::transport::Certificate::from_pem(read(cluster.tls.ca.as_ref().unwrap()));
-        let tls =
-            tonic::transport::ClientTlsConfig::new().identity(identity).ca_certificate(authority);
+        let ca = tonic::transport::Certificate::from_pem(read(cluster.tls.ca.as_ref().unwrap()));
+        let tls = tonic::transport::ClientTlsConfig::new().identity(identity).ca_certificate(ca);
         let endpoint =
             tonic::transport::Channel::from_shared(format!("https://{}", cluster.addresses[0].0))
                 .unwrap();
@@ -443,7 +446,7 @@ async fn create(remote: &Remote, key: &str) {
 async fn remote_client_fails_over_when_a_member_is_lost() {
     let mut cluster = Cluster::start(3).await;
     let remote = cluster.remote();
-    goes_on_when_members_are_lost(&mut cluster, remote).await;
+    assert_survives_member_loss(&mut cluster, remote).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -456,7 +459,7 @@ async fn relay_fails_over_when_a_member_is_lost() {
     let stop = tokio_util::sync::CancellationToken::new();
     let serving = tokio::spawn(relay.serve(stop.clone()));
     let client = Remote::new(&[url], &ClientFiles::default()).unwrap();
-    goes_on_when_members_are_lost(&mut cluster, client).await;
+    assert_survives_member_loss(&mut cluster, client).await;
     stop.cancel();
     serving.await.unwrap();
 }
@@ -478,13 +481,13 @@ async fn discovery_registers_members_up_to_configured_size() {
     assert_eq!(remote.discover("t", 3, "c=http://c").await, Err(DiscoveryError::Full));
 }
 
-async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
+async fn assert_survives_member_loss(cluster: &mut Cluster, remote: Remote) {
     let watcher = remote.clone();
     let watching = tokio::spawn(async move {
-        let mut seen = Vec::new();
+        let mut received = Vec::new();
         let mut next = 2;
         let mut ended = 0;
-        while seen.len() < 30 {
+        while received.len() < 30 {
             let request = pb::WatchCreateRequest {
                 key: "k".into(),
                 range_end: "l".into(),
@@ -492,17 +495,17 @@ async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
                 ..Default::default()
             };
             let Ok(mut watch) = watcher.watch(request).await else { continue };
-            while seen.len() < 30
+            while received.len() < 30
                 && let Some(response) = watch.recv().await
             {
                 for kv in response.events.into_iter().filter_map(|event| event.kv) {
                     next = kv.mod_revision + 1;
-                    seen.push(kv.key);
+                    received.push(kv.key);
                 }
             }
             ended += 1;
         }
-        (seen, ended)
+        (received, ended)
     });
     // Stop each member in turn, to include the one that the client is using.
     for member in 0..3 {
@@ -512,10 +515,11 @@ async fn goes_on_when_members_are_lost(cluster: &mut Cluster, remote: Remote) {
             create(&remote, &format!("k{member}{number}")).await;
         }
         cluster.start_member(member).await;
-        tokio::time::timeout(DEADLINE, cluster.member(member).ready()).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, cluster.member(member).ready()).await.unwrap().unwrap();
     }
-    let (seen, ended) = tokio::time::timeout(DEADLINE, watching).await.unwrap().unwrap();
-    let wanted: Vec<bytes::Bytes> = (0..30).map(|number| format!("k{number:02}").into()).collect();
-    assert_eq!(seen, wanted, "each event once and in order");
+    let (received, ended) = tokio::time::timeout(TIMEOUT, watching).await.unwrap().unwrap();
+    let expected: Vec<bytes::Bytes> =
+        (0..30).map(|number| format!("k{number:02}").into()).collect();
+    assert_eq!(received, expected, "each event once and in order");
     assert!(ended > 1, "a watch ends when the member serving it stops");
 }

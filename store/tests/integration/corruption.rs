@@ -13,10 +13,10 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{ClusterState, Options, Service, StartError};
 
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 use crate::members::Cluster;
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const KEYS: usize = 400;
 /// Number of single-bit flips tested per file.
 const FLIPS: usize = 12;
@@ -55,7 +55,7 @@ fn put(number: usize) -> pb::PutRequest {
 
 /// Waits until no file under a directory is open. A database keeps changing its files until its
 /// last reference is dropped.
-pub async fn closed(directory: &Path) {
+pub async fn wait_until_closed(directory: &Path) {
     let is_open = || {
         let mut open = fs::read_dir("/proc/self/fd")
             .unwrap()
@@ -67,16 +67,16 @@ pub async fn closed(directory: &Path) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, waiting).await.expect("a member that has ended keeps its files");
+    tokio::time::timeout(TIMEOUT, waiting).await.expect("a member that has ended keeps its files");
 }
 
 /// Copies a member's data to a sibling directory, replacing the previous copy.
-fn copy_beside(whole: &Path) -> PathBuf {
-    let to = whole.with_file_name("damaged");
+fn copy_to_sibling(intact: &Path) -> PathBuf {
+    let to = intact.with_file_name("damaged");
     if to.exists() {
         fs::remove_dir_all(&to).unwrap();
     }
-    copy(whole, &to);
+    copy(intact, &to);
     to
 }
 
@@ -95,16 +95,16 @@ pub fn copy(from: &Path, to: &Path) {
 
 /// The state's `CURRENT`, `MANIFEST` and SST files, relative to the data directory.
 fn files(directory: &Path) -> Vec<PathBuf> {
-    let within = |directory: &Path| {
+    let list = |directory: &Path| {
         fs::read_dir(directory)
             .into_iter()
             .flatten()
             .map(|entry| entry.unwrap().path())
             .collect::<Vec<_>>()
     };
-    let all = within(&directory.join("state"))
+    let all = list(&directory.join("state"))
         .into_iter()
-        .flat_map(|path| if path.is_dir() { within(&path) } else { vec![path] });
+        .flat_map(|path| if path.is_dir() { list(&path) } else { vec![path] });
     let is_read = |file: &PathBuf| {
         let name = file.file_name().unwrap().to_string_lossy();
         name == "CURRENT" || name.starts_with("MANIFEST") || name.ends_with(".sst")
@@ -118,7 +118,7 @@ fn tables(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Flips a bit in the middle of the largest SST file.
-fn damage_a_value(directory: &Path) {
+fn corrupt_a_value(directory: &Path) {
     // A running member may compact and delete SST files concurrently.
     let open = |table: PathBuf| {
         fs::File::options().read(true).write(true).open(directory.join(table)).ok()
@@ -136,13 +136,13 @@ fn damage_a_value(directory: &Path) {
 
 /// Starts a member on corrupt files, reads every key and waits until the files are closed. Returns
 /// whether the corruption was detected.
-async fn notices(directory: &Path, ip: std::net::IpAddr) -> bool {
-    let is_noticed = refuses(directory, ip).await;
-    closed(directory).await;
-    is_noticed
+async fn detects_corruption(directory: &Path, ip: std::net::IpAddr) -> bool {
+    let is_detected = rejects_data(directory, ip).await;
+    wait_until_closed(directory).await;
+    is_detected
 }
 
-async fn refuses(directory: &Path, ip: std::net::IpAddr) -> bool {
+async fn rejects_data(directory: &Path, ip: std::net::IpAddr) -> bool {
     let member = match Service::start(options(directory, ip)).await {
         Ok(handle) => Running(handle),
         Err(error @ StartError::Listen { .. }) => {
@@ -150,62 +150,66 @@ async fn refuses(directory: &Path, ip: std::net::IpAddr) -> bool {
         }
         Err(_) => return true,
     };
-    if tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().is_err() {
+    if tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().is_err() {
         return true;
     }
-    let mut refused = 0;
+    let mut failed_reads = 0;
     for number in 0..KEYS {
         // A ready member has applied everything, so serializable reads suffice. Linearizable ones
         // would each time out if consensus stopped.
         match member.range(pb::RangeRequest { serializable: true, ..get(number) }).await {
-            Ok(found) => assert_eq!(
-                found.kvs.first().map(|kv| kv.value.to_vec()),
+            Ok(fetched) => assert_eq!(
+                fetched.kvs.first().map(|kv| kv.value.to_vec()),
                 Some(value(number)),
                 "a wrong answer"
             ),
-            Err(_) => refused += 1,
+            Err(_) => failed_reads += 1,
         }
     }
-    if refused > 0 {
-        tokio::time::timeout(DEADLINE, member.failed()).await.expect("a damaged member goes on");
+    if failed_reads > 0 {
+        tokio::time::timeout(TIMEOUT, member.failed()).await.expect("a damaged member goes on");
     }
-    refused > 0
+    failed_reads > 0
 }
 
 /// Creates the data directory of a single member with all keys flushed.
-async fn fill(directory: &Path, ip: std::net::IpAddr) {
+async fn populate(directory: &Path, ip: std::net::IpAddr) {
     let member = Running(Service::start(options(directory, ip)).await.unwrap());
-    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
     for number in 0..KEYS {
         member.put(put(number)).await.unwrap();
     }
     member.defragment().await.unwrap();
     drop(member);
-    closed(directory).await;
+    wait_until_closed(directory).await;
     assert!(!tables(directory).is_empty(), "no SST files were written");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
-    let whole = directory.path().join("whole");
-    fill(&whole, ip).await;
+    let ip = unique_loopback_address();
+    let intact = directory.path().join("whole");
+    populate(&intact, ip).await;
     let mut damaged = PathBuf::new();
-    for lost in files(&whole).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
-        damaged = copy_beside(&whole);
+    for lost in files(&intact).into_iter().chain(["identity", "state", "log"].map(PathBuf::from)) {
+        damaged = copy_to_sibling(&intact);
         fs::remove_file(damaged.join(&lost))
             .or_else(|_| fs::remove_dir_all(damaged.join(&lost)))
             .unwrap();
-        let left = tables(&damaged);
+        let remaining = tables(&damaged);
         // If nothing is detected, the member has returned the correct value for every key.
-        if notices(&damaged, ip).await {
+        if detects_corruption(&damaged, ip).await {
             assert!(
-                notices(&damaged, ip).await,
+                detects_corruption(&damaged, ip).await,
                 "{}: a restart detects the damage again",
                 lost.display()
             );
-            assert!(left.iter().all(|table| damaged.join(table).exists()), "{}", lost.display());
+            assert!(
+                remaining.iter().all(|table| damaged.join(table).exists()),
+                "{}",
+                lost.display()
+            );
         } else {
             assert!(
                 lost.starts_with("state"),
@@ -217,38 +221,38 @@ async fn missing_file_is_detected_and_no_sst_files_are_deleted() {
     let member = Running(
         Service::start(Options { force_new_cluster: true, ..options(&damaged, ip) }).await.unwrap(),
     );
-    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
     assert_eq!(member.range(get(0)).await.unwrap().kvs[0].value, value(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn corrupt_state_is_detected_and_never_served() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
-    let whole = directory.path().join("whole");
-    fill(&whole, ip).await;
-    let files = files(&whole);
-    let mut noticed = 0;
+    let ip = unique_loopback_address();
+    let intact = directory.path().join("whole");
+    populate(&intact, ip).await;
+    let files = files(&intact);
+    let mut detected = 0;
     for file in &files {
-        let bytes = fs::read(whole.join(file)).unwrap();
+        let bytes = fs::read(intact.join(file)).unwrap();
         for flip in 0..FLIPS {
-            let damaged = copy_beside(&whole);
+            let damaged = copy_to_sibling(&intact);
             let mut changed = bytes.clone();
             changed[bytes.len() * flip / FLIPS] ^= 1 << (flip % 8);
             fs::write(damaged.join(file), changed).unwrap();
             println!("{}: byte {} of {}", file.display(), bytes.len() * flip / FLIPS, bytes.len());
-            let is_noticed = notices(&damaged, ip).await;
+            let is_detected = detects_corruption(&damaged, ip).await;
             assert!(
-                !is_noticed || !tables(&damaged).is_empty(),
+                !is_detected || !tables(&damaged).is_empty(),
                 "{}: nothing is left to save",
                 file.display()
             );
-            noticed += usize::from(is_noticed);
+            detected += usize::from(is_detected);
         }
     }
     assert!(
-        noticed * 2 > files.len() * FLIPS,
-        "{noticed} of {} flips were noticed",
+        detected * 2 > files.len() * FLIPS,
+        "{detected} of {} flips were noticed",
         files.len() * FLIPS
     );
 }
@@ -270,18 +274,18 @@ async fn snapshot_does_not_spread_corruption() {
             keys += 1;
         }
     };
-    tokio::time::timeout(3 * DEADLINE, writing).await.unwrap();
+    tokio::time::timeout(3 * TIMEOUT, writing).await.unwrap();
     cluster.member(leader).defragment().await.unwrap();
     let directory = cluster.directory.path().join(format!("m{leader}"));
-    damage_a_value(&directory);
+    corrupt_a_value(&directory);
 
     cluster.start_member(behind).await;
     let damaged = cluster.member(leader).clone();
     let revision = cluster.member(leader).revision();
-    let healed = cluster.member(behind).clone();
+    let recovered = cluster.member(behind).clone();
     let mut has_ended = false;
-    let healing = async {
-        while healed.revision() < revision {
+    let recovering = async {
+        while recovered.revision() < revision {
             // Stop the failed member, as its process would. On a busy machine leadership may move
             // first, and the corruption stays undetected.
             if !has_ended && damaged.failed().now_or_never().is_some() {
@@ -291,11 +295,11 @@ async fn snapshot_does_not_spread_corruption() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(3 * DEADLINE, healing).await.expect("no complete snapshot arrived");
+    tokio::time::timeout(3 * TIMEOUT, recovering).await.expect("no complete snapshot arrived");
     for number in 0..keys {
-        let found =
-            healed.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
-        assert_eq!(found.kvs[0].value, value(number));
+        let fetched =
+            recovered.range(pb::RangeRequest { serializable: true, ..get(number) }).await.unwrap();
+        assert_eq!(fetched.kvs[0].value, value(number));
     }
 }
 
@@ -314,12 +318,13 @@ async fn ready_returns_error_if_member_fails_during_startup() {
         cluster.stop_member(member).await;
     }
     let damaged = cluster.directory.path().join("m0");
-    closed(&damaged).await;
-    damage_a_value(&damaged);
-    let member = Running(Service::start(options(&damaged, own_address())).await.unwrap());
+    wait_until_closed(&damaged).await;
+    corrupt_a_value(&damaged);
+    let member =
+        Running(Service::start(options(&damaged, unique_loopback_address())).await.unwrap());
     let all = pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
     member.range(all).await.unwrap_err();
-    tokio::time::timeout(DEADLINE, member.ready())
+    tokio::time::timeout(TIMEOUT, member.ready())
         .await
         .expect("it is neither ready nor has it failed")
         .unwrap_err();
@@ -328,7 +333,7 @@ async fn ready_returns_error_if_member_fails_during_startup() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_member_rejects_previous_members_log_in_wal_dir() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
+    let ip = unique_loopback_address();
     let start = |data: &str| {
         Service::start(Options {
             log_dir: Some(directory.path().join("log")),
@@ -336,20 +341,20 @@ async fn new_member_rejects_previous_members_log_in_wal_dir() {
         })
     };
     let first = Running(start("first").await.unwrap());
-    tokio::time::timeout(DEADLINE, first.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, first.ready()).await.unwrap().unwrap();
     drop(first);
-    closed(directory.path()).await;
+    wait_until_closed(directory.path()).await;
     assert!(matches!(start("second").await.map(Running), Err(StartError::LogOfAnother(_))));
-    closed(directory.path()).await;
-    let again = Running(start("first").await.unwrap());
-    tokio::time::timeout(DEADLINE, again.ready()).await.unwrap().unwrap();
+    wait_until_closed(directory.path()).await;
+    let restarted = Running(start("first").await.unwrap());
+    tokio::time::timeout(TIMEOUT, restarted.ready()).await.unwrap().unwrap();
 }
 
 /// Only etcd's tools need the WAL mirror.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_starts_when_wal_mirror_cannot_be_created() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
+    let ip = unique_loopback_address();
     fs::create_dir(directory.path().join("member")).unwrap();
     fs::write(directory.path().join("member/wal"), "in the way").unwrap();
     let member = Running(
@@ -357,80 +362,93 @@ async fn member_starts_when_wal_mirror_cannot_be_created() {
             .await
             .unwrap(),
     );
-    tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
     member.put(pb::PutRequest { key: "a".into(), ..Default::default() }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn initial_corrupt_check_does_not_wait_for_absent_peers() {
     let directory = tempfile::tempdir().unwrap();
-    let ip = own_address();
+    let ip = unique_loopback_address();
     let mut options = Options { initial_corrupt_check: true, ..options(directory.path(), ip) };
     for other in ["second", "third"] {
-        options.initial_cluster.push((other.to_owned(), format!("http://{}:2380", own_address())));
+        options
+            .initial_cluster
+            .push((other.to_owned(), format!("http://{}:2380", unique_loopback_address())));
     }
     Running(Service::start(options).await.expect("it starts without waiting for peers"));
 }
 
 /// Retries until success, because the leader may change at any time.
-async fn until(mut has_worked: impl AsyncFnMut() -> bool) {
-    let trying = async {
-        while !has_worked().await {
+async fn retry_until(mut attempt: impl AsyncFnMut() -> bool) {
+    let retrying = async {
+        while !attempt().await {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(3 * DEADLINE, Box::pin(trying)).await.unwrap();
+    tokio::time::timeout(3 * TIMEOUT, Box::pin(retrying)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cluster_recovers_when_corrupt_member_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
-    let places = [own_address(), own_address(), own_address(), own_address()];
+    let addresses = [
+        unique_loopback_address(),
+        unique_loopback_address(),
+        unique_loopback_address(),
+        unique_loopback_address(),
+    ];
     let name = |number: usize| format!("m{number}");
-    let url = |number: usize| format!("http://{}:2380", places[number]);
-    let of = |number: usize, cluster: [usize; 3]| Options {
+    let url = |number: usize| format!("http://{}:2380", addresses[number]);
+    let member_options = |number: usize, cluster: [usize; 3]| Options {
         name: name(number),
         initial_cluster: cluster.map(|member| (name(member), url(member))).to_vec(),
         // Otherwise adding a member requires the others to have been reachable for several seconds.
         strict_reconfig_check: false,
-        ..options(&directory.path().join(name(number)), places[number])
+        ..options(&directory.path().join(name(number)), addresses[number])
     };
     let start = async |options: Options| Running(Box::pin(Service::start(options)).await.unwrap());
-    let first = start(of(0, [0, 1, 2])).await;
-    let others = [start(of(1, [0, 1, 2])).await, start(of(2, [0, 1, 2])).await];
+    let first = start(member_options(0, [0, 1, 2])).await;
+    let others =
+        [start(member_options(1, [0, 1, 2])).await, start(member_options(2, [0, 1, 2])).await];
     // Too few keys to trigger a RocksDB compaction, which would detect the corruption earlier.
     for number in 0..KEYS / 4 {
-        until(async || first.put(put(number)).await.is_ok()).await;
+        retry_until(async || first.put(put(number)).await.is_ok()).await;
     }
     first.defragment().await.unwrap();
-    let gone = first.member_id();
+    let removed_id = first.member_id();
     let data = directory.path().join(name(0));
     drop(first);
-    closed(&data).await;
-    damage_a_value(&data);
+    wait_until_closed(&data).await;
+    corrupt_a_value(&data);
     let all = || pb::RangeRequest { range_end: "z".into(), serializable: true, ..get(0) };
-    let damaged = start(of(0, [0, 1, 2])).await;
+    let damaged = start(member_options(0, [0, 1, 2])).await;
     damaged.range(all()).await.unwrap_err();
-    tokio::time::timeout(DEADLINE, damaged.failed()).await.expect("a damaged member goes on");
+    tokio::time::timeout(TIMEOUT, damaged.failed()).await.expect("a damaged member goes on");
     drop(damaged);
 
     // A response may be lost, so retry until the change is rejected as already applied.
-    until(async || {
-        others[0].member_change(Change::Remove(gone)).await == Err(Error::MemberNotFound)
+    retry_until(async || {
+        others[0].member_change(Change::Remove(removed_id)).await == Err(Error::MemberNotFound)
     })
     .await;
-    until(async || others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists))
-        .await;
-    until(async || {
+    retry_until(async || {
+        others[0].member_add(vec![url(3)], false, 1).await == Err(Error::PeerUrlExists)
+    })
+    .await;
+    retry_until(async || {
         others
             .iter()
             .all(|other| other.members().iter().any(|member| member.peer_ur_ls == [url(3)]))
     })
     .await;
-    let new =
-        start(Options { initial_cluster_state: ClusterState::Existing, ..of(3, [1, 2, 3]) }).await;
+    let new = start(Options {
+        initial_cluster_state: ClusterState::Existing,
+        ..member_options(3, [1, 2, 3])
+    })
+    .await;
     // A successful leadership transfer shows that the new member has become a voter.
-    until(async || {
+    retry_until(async || {
         for member in [&others[0], &others[1], &new] {
             if member.move_leader(new.member_id()).await.is_ok() {
                 return true;
@@ -439,9 +457,9 @@ async fn cluster_recovers_when_corrupt_member_is_replaced() {
         false
     })
     .await;
-    until(async || new.put(put(KEYS / 4)).await.is_ok()).await;
-    let found: Vec<_> =
+    retry_until(async || new.put(put(KEYS / 4)).await.is_ok()).await;
+    let values: Vec<_> =
         new.range(all()).await.unwrap().kvs.iter().map(|kv| kv.value.to_vec()).collect();
-    assert_eq!(found, (0..=KEYS / 4).map(value).collect::<Vec<_>>());
+    assert_eq!(values, (0..=KEYS / 4).map(value).collect::<Vec<_>>());
     assert_eq!(new.members().len(), 3);
 }

@@ -15,24 +15,24 @@ use kontiki_store::service::quarantine;
 use kontiki_store::{Options, Service, StartError};
 
 use crate::common::Running;
-use crate::corruption::{closed, copy};
-use crate::restored::{Divergence, cluster, start, with_an_odd_one};
+use crate::corruption::{copy, wait_until_closed};
+use crate::restored::{Divergence, cluster, restore_with_divergent_member, start};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let polling = async {
-        while !holds().await {
+        while !condition().await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(DEADLINE, Box::pin(polling)).await.expect(what);
+    tokio::time::timeout(TIMEOUT, Box::pin(polling)).await.expect(description);
 }
 
 async fn write(member: &Running, key: &'static str, times: usize) {
     for _ in 0..times {
-        until("a write succeeds", async || {
+        wait_until("a write succeeds", async || {
             member.put(pb::PutRequest { key: key.into(), ..Default::default() }).await.is_ok()
         })
         .await;
@@ -52,7 +52,7 @@ async fn keys(member: &Running) -> Result<Vec<bytes::Bytes>, Error> {
 async fn stop(running: Vec<Running>, members: &[Options]) {
     drop(running);
     for options in members {
-        closed(&options.data_dir).await;
+        wait_until_closed(&options.data_dir).await;
     }
 }
 
@@ -94,9 +94,9 @@ async fn member_with_entries_that_the_majority_lost_does_not_start_and_keeps_the
         assert_eq!(keys(&majority[0]).await.unwrap(), ["new"]);
 
         stop(majority, &members).await;
-        let alone = Service::start(members[2].clone()).await.map(Running);
+        let single = Service::start(members[2].clone()).await.map(Running);
         assert!(
-            matches!(alone, Err(StartError::Inconsistent)),
+            matches!(single, Err(StartError::Inconsistent)),
             "the quarantine does not depend on the others"
         );
         let forced = start(&[Options { force_new_cluster: true, ..members[2].clone() }]).await;
@@ -108,36 +108,46 @@ async fn member_with_entries_that_the_majority_lost_does_not_start_and_keeps_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn running_member_stops_only_once_a_majority_differs_from_it() {
     let directory = tempfile::tempdir().unwrap();
-    let members = with_an_odd_one(directory.path(), Divergence::Value).await;
+    let members = restore_with_divergent_member(directory.path(), Divergence::Value).await;
     let mut running = start(&members[1..]).await;
-    let odd = running.pop().unwrap();
+    let divergent = running.pop().unwrap();
     let healthy = running.pop().unwrap();
-    let odd_id = odd.member_id();
-    until("both report the difference", async || {
-        healthy.divergence().disputed.contains(&odd_id)
-            && odd.divergence().disputed.contains(&healthy.member_id())
+    let divergent_id = divergent.member_id();
+    wait_until("both report the difference", async || {
+        healthy.divergence().disputed.contains(&divergent_id)
+            && divergent.divergence().disputed.contains(&healthy.member_id())
     })
     .await;
-    assert!(healthy.failed().now_or_never().is_none() && odd.failed().now_or_never().is_none());
-    assert!(healthy.request_resync(odd_id).await.is_err(), "a running member rejects a resync");
+    assert!(
+        healthy.failed().now_or_never().is_none() && divergent.failed().now_or_never().is_none()
+    );
+    assert!(
+        healthy.request_resync(divergent_id).await.is_err(),
+        "a running member rejects a resync"
+    );
 
     let _third = Running(Service::start(members[0].clone()).await.unwrap());
-    tokio::time::timeout(DEADLINE, odd.failed()).await.unwrap();
-    assert_eq!(keys(&odd).await, Err(Error::Corrupt));
+    tokio::time::timeout(TIMEOUT, divergent.failed()).await.unwrap();
+    assert_eq!(keys(&divergent).await, Err(Error::Corrupt));
     assert!(
-        odd.watch(pb::WatchCreateRequest { key: "k".into(), ..Default::default() }).await.is_err()
+        divergent
+            .watch(pb::WatchCreateRequest { key: "k".into(), ..Default::default() })
+            .await
+            .is_err()
     );
-    assert!(odd.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.is_err());
+    assert!(divergent.put(pb::PutRequest { key: "k".into(), ..Default::default() }).await.is_err());
     write(&healthy, "more", 1).await;
-    drop(odd);
+    drop(divergent);
 
     let operator = async {
-        until("the majority names the member", async || {
-            healthy.divergence().diverged == BTreeSet::from([odd_id])
+        wait_until("the majority names the member", async || {
+            healthy.divergence().diverged == BTreeSet::from([divergent_id])
         })
         .await;
-        until("the member accepts a resync", async || healthy.request_resync(odd_id).await.is_ok())
-            .await;
+        wait_until("the member accepts a resync", async || {
+            healthy.request_resync(divergent_id).await.is_ok()
+        })
+        .await;
     };
     let peer_urls = tokio::join!(Box::pin(quarantine::serve(&members[2])), operator).0.unwrap();
     assert_eq!(peer_urls.len(), 3);
@@ -149,13 +159,13 @@ async fn running_member_stops_only_once_a_majority_differs_from_it() {
 async fn member_stops_if_a_reported_majority_differs_from_it() {
     let directory = tempfile::tempdir().unwrap();
     let members = cluster(directory.path(), &["alone"]);
-    let alone = start(&members).await.remove(0);
-    let member = alone.member_id();
-    let index = alone.status().await.unwrap().raft_applied_index;
+    let single = start(&members).await.remove(0);
+    let member = single.member_id();
+    let index = single.status().await.unwrap().raft_applied_index;
     let mut client =
         ConsistencyClient::connect(members[0].initial_cluster[0].1.clone()).await.unwrap();
     let mut state = None;
-    until("the member has a fingerprint", async || {
+    wait_until("the member has a fingerprint", async || {
         state = client
             .fingerprint(FingerprintRequest { member, index })
             .await
@@ -165,21 +175,21 @@ async fn member_stops_if_a_reported_majority_differs_from_it() {
         state.is_some()
     })
     .await;
-    let Some(State::Fingerprint(own)) = state else { panic!("{state:?}") };
-    let other = StateFingerprint { digest: !own.digest, ..own };
+    let Some(State::Fingerprint(local)) = state else { panic!("{state:?}") };
+    let other = StateFingerprint { digest: !local.digest, ..local };
     let report = |member, index, fingerprint| ReportMajorityRequest {
         member,
         index,
         fingerprint: Some(fingerprint),
     };
 
-    client.report_majority(report(member, index, own)).await.unwrap();
+    client.report_majority(report(member, index, local)).await.unwrap();
     client.report_majority(report(member, index + 100, other)).await.unwrap();
     client.report_majority(report(!member, index, other)).await.unwrap_err();
-    assert_eq!(keys(&alone).await, Ok(vec![]));
+    assert_eq!(keys(&single).await, Ok(vec![]));
 
     // The member may stop before it responds.
     drop(client.report_majority(report(member, index, other)).await);
-    tokio::time::timeout(DEADLINE, alone.failed()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, single.failed()).await.unwrap();
     assert!(quarantine::is_marked(&members[0].data_dir));
 }

@@ -20,6 +20,7 @@ mod queues;
 mod reachability;
 mod responses;
 mod restored;
+mod snapshots;
 mod sockets;
 mod users;
 mod versions;

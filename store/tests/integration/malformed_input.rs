@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 use tower::Service;
 
 use crate::common::Running;
-use crate::single_member::{channel, member, within};
+use crate::single_member::{channel, member, with_timeout};
 
 /// Timeout for a response to malformed input, which may never come.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -39,18 +39,18 @@ fn panics() -> usize {
 }
 
 /// Writes and reads in one transaction, so that no fuzzed request can interleave.
-async fn works(handle: &Running, round: u64) {
+async fn assert_serves(handle: &Running, round: u64) {
     let value = Bytes::from(round.to_string());
     let put = pb::PutRequest { key: "well".into(), value: value.clone(), ..Default::default() };
     let get = pb::RangeRequest { key: "well".into(), ..Default::default() };
     let txn = pb::TxnRequest { success: vec![put.into_op(), get.into_op()], ..Default::default() };
     let mut client = pb::kv_client::KvClient::new(channel(handle).await);
-    let answer = within(client.txn(txn)).await.unwrap().into_inner();
-    let Some(pb::response_op::Response::ResponseRange(found)) = &answer.responses[1].response
+    let response = with_timeout(client.txn(txn)).await.unwrap().into_inner();
+    let Some(pb::response_op::Response::ResponseRange(fetched)) = &response.responses[1].response
     else {
-        panic!("{answer:?}")
+        panic!("{response:?}")
     };
-    assert_eq!(found.kvs[0].value, value);
+    assert_eq!(fetched.kvs[0].value, value);
 }
 
 trait IntoOp {
@@ -69,45 +69,45 @@ impl IntoOp for pb::RangeRequest {
     }
 }
 
-fn random(random: &mut StdRng, most: usize) -> Vec<u8> {
-    let mut bytes = vec![0; random.random_range(0..=most)];
+fn random_bytes(random: &mut StdRng, max_bytes: usize) -> Vec<u8> {
+    let mut bytes = vec![0; random.random_range(0..=max_bytes)];
     random.fill_bytes(&mut bytes);
     bytes
 }
 
 /// An HTTP/2 frame with a random payload, usually of a valid type.
-fn frame(chance: &mut StdRng) -> Vec<u8> {
-    let body = random(chance, 200);
-    let length = if chance.random_bool(0.1) {
-        chance.random_range(0..1 << 24)
+fn frame(rng: &mut StdRng) -> Vec<u8> {
+    let body = random_bytes(rng, 200);
+    let length = if rng.random_bool(0.1) {
+        rng.random_range(0..1 << 24)
     } else {
         u32::try_from(body.len()).unwrap()
     };
     let mut frame = length.to_be_bytes()[1..].to_vec();
-    frame.extend([chance.random_range(0..12), chance.random()]);
-    frame.extend(chance.random_range(0..6_u32).to_be_bytes());
+    frame.extend([rng.random_range(0..12), rng.random()]);
+    frame.extend(rng.random_range(0..6_u32).to_be_bytes());
     frame.extend(body);
     frame
 }
 
 /// Generates random bytes or nearly valid protocol traffic.
 fn noise(seed: u64) -> Vec<u8> {
-    let mut chance = StdRng::seed_from_u64(seed);
+    let mut rng = StdRng::seed_from_u64(seed);
     let mut bytes = PREFACE.to_vec();
     match seed % 5 {
-        0 => return random(&mut chance, 4096),
+        0 => return random_bytes(&mut rng, 4096),
         // The peer protocol's preamble, then random messages, some with a wrong length prefix.
         4 => {
             let mut bytes = b"kontiki\x01".to_vec();
-            bytes.extend([0, 0, 0, 0, 0, 0, 0, 1, chance.random_range(0..4)]);
-            for _ in 0..chance.random_range(1..10) {
-                let body = random(&mut chance, 50);
-                let claimed = if chance.random_bool(0.2) {
-                    chance.random()
+            bytes.extend([0, 0, 0, 0, 0, 0, 0, 1, rng.random_range(0..4)]);
+            for _ in 0..rng.random_range(1..10) {
+                let body = random_bytes(&mut rng, 50);
+                let declared_length = if rng.random_bool(0.2) {
+                    rng.random()
                 } else {
                     u32::try_from(body.len()).unwrap()
                 };
-                bytes.extend(claimed.to_be_bytes());
+                bytes.extend(declared_length.to_be_bytes());
                 bytes.extend(body);
             }
             return bytes;
@@ -130,7 +130,7 @@ fn noise(seed: u64) -> Vec<u8> {
         }
         _ => {
             bytes.extend([0, 0, 0, 4, 0, 0, 0, 0, 0]);
-            (0..chance.random_range(1..40)).for_each(|_| bytes.extend(frame(&mut chance)));
+            (0..rng.random_range(1..40)).for_each(|_| bytes.extend(frame(&mut rng)));
         }
     }
     bytes
@@ -138,33 +138,38 @@ fn noise(seed: u64) -> Vec<u8> {
 
 /// Sends the bytes and reads until EOF or timeout. Connection errors are ignored.
 async fn send_raw(address: SocketAddr, bytes: Vec<u8>) {
-    let talk = async {
+    let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(&bytes).await?;
         stream.read_to_end(&mut vec![]).await
     };
-    drop(tokio::time::timeout(RESPONSE_TIMEOUT, talk).await);
+    drop(tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await);
 }
 
-/// Sends a raw gRPC message with the length prefix `claimed`. Returns the status in the response
-/// headers, if any.
-async fn call(mut channel: Channel, path: &str, message: &[u8], claimed: usize) -> Option<Code> {
+/// Sends a raw gRPC message with the length prefix `declared_length`. Returns the status in the
+/// response headers, if any.
+async fn call(
+    mut channel: Channel,
+    path: &str,
+    message: &[u8],
+    declared_length: usize,
+) -> Option<Code> {
     let mut body = BytesMut::new();
     body.put_u8(0);
-    body.put_u32(u32::try_from(claimed).unwrap());
+    body.put_u32(u32::try_from(declared_length).unwrap());
     body.put_slice(message);
     let body = tonic::body::Body::new(http_body_util::Full::new(body.freeze()));
     let request = http::Request::post(path)
         .header("content-type", "application/grpc")
         .header("te", "trailers");
     let request = request.body(body).unwrap();
-    let answering = async {
+    let exchange = async {
         poll_fn(|context| channel.poll_ready(context)).await.ok()?;
-        let answer = channel.call(request).await.ok()?;
-        let code = answer.headers().get("grpc-status")?;
+        let response = channel.call(request).await.ok()?;
+        let code = response.headers().get("grpc-status")?;
         Some(Code::from_bytes(code.as_bytes()))
     };
-    tokio::time::timeout(RESPONSE_TIMEOUT, answering).await.ok().flatten()
+    tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.ok().flatten()
 }
 
 /// The KV, Watch and Lease methods, each with a well-formed request.
@@ -215,26 +220,26 @@ fn methods() -> Vec<(&'static str, Vec<u8>)> {
 
 /// Returns the message unchanged, truncated, mutated or replaced by random bytes, with a length
 /// prefix that may be wrong.
-fn mangled(chance: &mut StdRng, message: &[u8]) -> (Vec<u8>, usize) {
+fn mangle(rng: &mut StdRng, message: &[u8]) -> (Vec<u8>, usize) {
     let mut bytes = message.to_vec();
-    match chance.random_range(0..5) {
-        0 => bytes.truncate(chance.random_range(0..=message.len())),
-        1 => bytes = random(chance, 100),
+    match rng.random_range(0..5) {
+        0 => bytes.truncate(rng.random_range(0..=message.len())),
+        1 => bytes = random_bytes(rng, 100),
         _ => {
-            for _ in 0..chance.random_range(0..4) {
-                let place = chance.random_range(0..=bytes.len());
-                if let Some(byte) = bytes.get_mut(place) {
-                    *byte = chance.random();
+            for _ in 0..rng.random_range(0..4) {
+                let index = rng.random_range(0..=bytes.len());
+                if let Some(byte) = bytes.get_mut(index) {
+                    *byte = rng.random();
                 }
             }
         }
     }
-    let claimed = match chance.random_range(0..8) {
-        0 => chance.random_range(0..200),
+    let declared_length = match rng.random_range(0..8) {
+        0 => rng.random_range(0..200),
         1 => usize::try_from(u32::MAX).unwrap(),
         _ => bytes.len(),
     };
-    (bytes, claimed)
+    (bytes, declared_length)
 }
 
 fn client_port(handle: &Running) -> SocketAddr {
@@ -252,10 +257,10 @@ async fn garbage_on_client_and_peer_ports_does_not_affect_clients() {
     let mut slow = TcpStream::connect(clients).await.unwrap();
     for (round, part) in (0..).zip(PREFACE.chunks(2)) {
         slow.write_all(part).await.unwrap();
-        let shouts = (0..8).map(|number| {
+        let garbage = (0..8).map(|number| {
             send_raw(if number < 4 { clients } else { peers }, noise(round * 8 + number))
         });
-        tokio::join!(join_all(shouts), works(&handle, round));
+        tokio::join!(join_all(garbage), assert_serves(&handle, round));
     }
     assert_eq!(panics(), before);
 }
@@ -268,22 +273,22 @@ async fn malformed_grpc_requests_do_not_affect_other_clients() {
     let peers = format!("http://{}:2380", client_port(&handle).ip());
     let peers = Channel::from_shared(peers).unwrap().connect_lazy();
     let clients = channel(&handle).await;
-    let mut chance = StdRng::seed_from_u64(1);
+    let mut rng = StdRng::seed_from_u64(1);
     let methods = methods();
     for round in 0..20 {
         let calls = methods.iter().flat_map(|(path, message)| {
             let path = format!("/etcdserverpb.{path}");
-            let mangled: Vec<_> = (0..4).map(|_| mangled(&mut chance, message)).collect();
+            let mangled: Vec<_> = (0..4).map(|_| mangle(&mut rng, message)).collect();
             let calls = mangled.into_iter().zip([&clients, &clients, &clients, &peers]);
-            let call = move |((bytes, claimed), to): ((Vec<u8>, usize), &Channel)| {
+            let call = move |((bytes, declared_length), to): ((Vec<u8>, usize), &Channel)| {
                 let path = path.clone();
                 let to = to.clone();
-                async move { call(to, &path, &bytes, claimed).await }
+                async move { call(to, &path, &bytes, declared_length).await }
             };
             calls.map(call).collect::<Vec<_>>()
         });
         let calls: Vec<_> = calls.collect();
-        tokio::join!(join_all(calls), works(&handle, round));
+        tokio::join!(join_all(calls), assert_serves(&handle, round));
     }
     assert_eq!(panics(), before);
 }
@@ -298,12 +303,12 @@ async fn deeply_nested_txn_is_applied_or_rejected() {
     let mut nested = pb::PutRequest { key: "deep".into(), ..Default::default() }.into_op();
     for depth in 1..64 {
         let txn = pb::TxnRequest { success: vec![nested], ..Default::default() };
-        let answer = within(client.txn(txn.clone())).await;
-        assert!(answer.is_ok() || depth > 40, "{depth} levels: {answer:?}");
+        let response = with_timeout(client.txn(txn.clone())).await;
+        assert!(response.is_ok() || depth > 40, "{depth} levels: {response:?}");
         assert!(handle.revision() > depth.min(40));
         nested = pb::RequestOp { request: Some(Operation::RequestTxn(txn)) };
     }
-    works(&handle, 1).await;
+    assert_serves(&handle, 1).await;
 }
 
 /// Arbitrary method names must not create unbounded metric label values.
@@ -328,8 +333,8 @@ async fn unknown_methods_share_one_metric_label() {
         .write_all(b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
         .await
         .unwrap();
-    let mut page = String::new();
-    within(stream.read_to_string(&mut page)).await.unwrap();
-    assert!(page.contains(r#"grpc_service="unknown""#));
-    assert!(!page.to_lowercase().contains("invented"));
+    let mut metrics = String::new();
+    with_timeout(stream.read_to_string(&mut metrics)).await.unwrap();
+    assert!(metrics.contains(r#"grpc_service="unknown""#));
+    assert!(!metrics.to_lowercase().contains("invented"));
 }

@@ -7,10 +7,10 @@ use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options, Service, StartError, TlsFiles};
 
 use crate::certificates::certificates;
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
 /// Test timeout: ten times the expected failover time.
-pub const DEADLINE: Duration = Duration::from_secs(10);
+pub const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The members, their addresses and their shared certificate.
 pub struct Cluster {
@@ -25,7 +25,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start(size: usize) -> Self {
-        let mut cluster = Self::planned(size);
+        let mut cluster = Self::new_stopped(size);
         for member in 0..size {
             cluster.start_member(member).await;
         }
@@ -33,9 +33,9 @@ impl Cluster {
     }
 
     /// Creates a cluster without starting any member.
-    pub fn planned(size: usize) -> Self {
+    pub fn new_stopped(size: usize) -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let addresses: Vec<_> = (0..size).map(|_| own_address()).collect();
+        let addresses: Vec<_> = (0..size).map(|_| unique_loopback_address()).collect();
         let tls = certificates(directory.path(), &addresses);
         let addresses = addresses
             .into_iter()
@@ -59,9 +59,10 @@ impl Cluster {
         let (client, peer) = self.addresses[member];
         let mut options =
             Options::new(&name(member), self.directory.path().join(name(member)), client, peer);
-        let all = self.addresses.iter().enumerate();
-        options.initial_cluster =
-            all.map(|(member, (_, peer))| (name(member), format!("https://{peer}"))).collect();
+        let addresses = self.addresses.iter().enumerate();
+        options.initial_cluster = addresses
+            .map(|(member, (_, peer))| (name(member), format!("https://{peer}")))
+            .collect();
         options.advertise_client_urls = vec![format!("https://{client}")];
         options = options.with_client_tls(self.tls.clone()).with_peer_tls(self.tls.clone());
         options.certificates_name_users = self.certificates_name_users;
@@ -83,14 +84,15 @@ impl Cluster {
         self.members.iter().flatten().next().unwrap()
     }
 
-    /// Waits until a running member reports a leader other than `not`, and returns the leader's
-    /// index.
-    pub async fn leader(&self, not: Option<u64>) -> usize {
+    /// Waits until a running member reports a leader other than `excluded`, and returns the
+    /// leader's index.
+    pub async fn leader(&self, excluded: Option<u64>) -> usize {
         let mut leadership = self.any().leadership();
-        let settled = leadership.wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != not);
-        let leader = tokio::time::timeout(DEADLINE, settled).await.unwrap().unwrap().leader_id;
-        let found =
+        let settled = leadership
+            .wait_for(|observed| observed.leader_id.is_some() && observed.leader_id != excluded);
+        let leader = tokio::time::timeout(TIMEOUT, settled).await.unwrap().unwrap().leader_id;
+        let is_leader =
             |member: &Option<Running>| member.as_ref().map(|member| member.member_id()) == leader;
-        self.members.iter().position(found).unwrap()
+        self.members.iter().position(is_leader).unwrap()
     }
 }

@@ -11,7 +11,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use crate::common::Running;
-use crate::single_member::{channel, member, within};
+use crate::single_member::{channel, member, with_timeout};
 
 /// The metrics that etcd 3.6 exports after a read, a write and a health check, grouped by name
 /// prefix.
@@ -88,15 +88,15 @@ async fn http_get(handle: &Running, path: &str) -> String {
         tokio::net::TcpStream::connect(handle.client_address().to_string()).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    within(stream.read_to_string(&mut answer)).await.unwrap();
-    answer
+    let mut response = String::new();
+    with_timeout(stream.read_to_string(&mut response)).await.unwrap();
+    response
 }
 
 /// Returns a metric's value by name and labels.
-fn metric_value(page: &str, name: &str) -> f64 {
-    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    value.unwrap_or_else(|| panic!("{name} is missing in {page}")).parse().unwrap()
+fn metric_value(text: &str, name: &str) -> f64 {
+    let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.unwrap_or_else(|| panic!("{name} is missing in {text}")).parse().unwrap()
 }
 
 fn put(key: &str, bytes: usize) -> pb::PutRequest {
@@ -126,14 +126,14 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
     MaintenanceClient::new(channel(&handle).await).hash(pb::HashRequest {}).await.unwrap();
     handle.lease_grant(pb::LeaseGrantRequest { ttl: 60, id: 0 }).await.unwrap();
     http_get(&handle, "/readyz").await;
-    let page = http_get(&handle, "/metrics").await;
+    let text = http_get(&handle, "/metrics").await;
     let types: Vec<&str> =
-        page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
-    let names = ETCD_METRICS
-        .iter()
-        .flat_map(|(begin, ends)| ends.split_whitespace().map(move |end| format!("{begin}{end}")));
+        text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
+    let names = ETCD_METRICS.iter().flat_map(|(prefix, suffixes)| {
+        suffixes.split_whitespace().map(move |suffix| format!("{prefix}{suffix}"))
+    });
     let missing: Vec<String> = names.filter(|name| !types.contains(&name.as_str())).collect();
-    assert!(missing.is_empty(), "{missing:?} are missing in {page}");
+    assert!(missing.is_empty(), "{missing:?} are missing in {text}");
     let id = format!("{:x}", handle.member_id());
     for (name, expected) in [
         ("etcd_server_client_requests_total{client_api_version=\"3.6\",type=\"unary\"}", 2.0),
@@ -162,12 +162,12 @@ async fn all_etcd_metrics_are_exported_and_reflect_activity() {
         (&format!("etcd_network_known_peers{{Local=\"{id}\",Remote=\"{id}\"}}"), 1.0),
     ] {
         assert!(
-            (metric_value(&page, name) - expected).abs() < f64::EPSILON,
-            "{name} is not {expected} in {page}"
+            (metric_value(&text, name) - expected).abs() < f64::EPSILON,
+            "{name} is not {expected} in {text}"
         );
     }
-    assert!(metric_value(&page, "etcd_disk_wal_write_duration_seconds_count") >= 3.0);
-    assert!(metric_value(&page, "go_memstats_heap_inuse_bytes") > 1e6);
+    assert!(metric_value(&text, "etcd_disk_wal_write_duration_seconds_count") >= 3.0);
+    assert!(metric_value(&text, "go_memstats_heap_inuse_bytes") > 1e6);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,34 +180,36 @@ async fn watch_counts_as_slow_until_client_has_read_all_events() {
     }
     // A client with small flow control windows.
     let endpoint = Channel::from_shared(format!("http://{}", handle.client_address())).unwrap();
-    let narrow = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
+    let small_window =
+        endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
     let create =
         pb::WatchCreateRequest { key: "k".into(), start_revision: 2, ..Default::default() };
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests =
         futures::StreamExt::chain(futures::stream::iter([create]), futures::stream::pending());
-    let watching = WatchClient::new(within(narrow.connect()).await.unwrap()).watch(requests).await;
-    let mut answers = watching.unwrap().into_inner();
+    let watching =
+        WatchClient::new(with_timeout(small_window.connect()).await.unwrap()).watch(requests).await;
+    let mut responses = watching.unwrap().into_inner();
     let metrics = async || {
-        let page = http_get(&handle, "/metrics").await;
+        let text = http_get(&handle, "/metrics").await;
         ["slow_watcher_total", "pending_events_total"]
-            .map(|name| metric_value(&page, &format!("etcd_debugging_mvcc_{name}")))
+            .map(|name| metric_value(&text, &format!("etcd_debugging_mvcc_{name}")))
     };
     let waiting = async {
         while !matches!(metrics().await, [slow, pending] if slow > 0.0 && pending > 0.0) {}
     };
-    within(waiting).await;
+    with_timeout(waiting).await;
     let mut read = 0;
     while read < EVENTS {
-        read += within(answers.message()).await.unwrap().unwrap().events.len();
+        read += with_timeout(responses.message()).await.unwrap().unwrap().events.len();
     }
     let all_read = async { while metrics().await != [0.0, 0.0] {} };
-    within(all_read).await;
-    let page = http_get(&handle, "/metrics").await;
+    with_timeout(all_read).await;
+    let text = http_get(&handle, "/metrics").await;
     let name = "grpc_server_msg_sent_total{grpc_method=\"Watch\",\
                 grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
     assert!(
-        metric_value(&page, name) >= 2.0,
+        metric_value(&text, name) >= 2.0,
         "the create response and at least one event response were sent"
     );
 }

@@ -1,8 +1,8 @@
-//! Tests of operator tasks on running members, without TLS: joins and removals, snapshots, quotas,
+//! Tests of operator tasks on running members, without TLS: joins and removals, quotas,
 //! users, `--force-new-cluster`, and the HTTP endpoints.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use kontiki_proto::etcdserverpb as pb;
@@ -10,7 +10,7 @@ use kontiki_proto::kontiki::store::v1 as wire_pb;
 use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::service::identity;
-use kontiki_store::{ClusterState, Handle, Options, Service, backup};
+use kontiki_store::{ClusterState, Handle, Options, Service};
 use pb::request_op::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
@@ -18,37 +18,37 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use wire_pb::change_membership_request::Change;
 
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Allocates a member's client and peer addresses.
-fn addresses() -> (SocketAddr, SocketAddr) {
-    let ip = own_address();
+pub fn addresses() -> (SocketAddr, SocketAddr) {
+    let ip = unique_loopback_address();
     (SocketAddr::new(ip, 2379), SocketAddr::new(ip, 2380))
 }
 
-fn options(
+pub fn options(
     name: &str,
     directory: &Path,
-    at: (SocketAddr, SocketAddr),
+    listen: (SocketAddr, SocketAddr),
     cluster: &[(&str, SocketAddr)],
 ) -> Options {
-    let mut options = Options::new(name, directory.join(name), at.0, at.1);
+    let mut options = Options::new(name, directory.join(name), listen.0, listen.1);
     options.initial_cluster =
         cluster.iter().map(|(name, peer)| ((*name).to_owned(), format!("http://{peer}"))).collect();
-    options.advertise_client_urls = vec![format!("http://{}", at.0)];
+    options.advertise_client_urls = vec![format!("http://{}", listen.0)];
     options.bcrypt_cost = 4;
     options
 }
 
-async fn start(options: Options) -> Running {
+pub async fn start(options: Options) -> Running {
     let handle = Running(Service::start(options).await.unwrap());
-    tokio::time::timeout(DEADLINE, handle.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, handle.ready()).await.unwrap().unwrap();
     handle
 }
 
-fn put(key: &str, value: &str) -> pb::PutRequest {
+pub fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest {
         key: key.to_owned().into(),
         value: value.to_owned().into(),
@@ -56,23 +56,23 @@ fn put(key: &str, value: &str) -> pb::PutRequest {
     }
 }
 
-async fn get(handle: &Handle, key: &str) -> Option<String> {
+pub async fn get(handle: &Handle, key: &str) -> Option<String> {
     let request = pb::RangeRequest { key: key.to_owned().into(), ..Default::default() };
-    let found = handle.range(request).await.unwrap();
-    found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
+    let fetched = handle.range(request).await.unwrap();
+    fetched.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into_owned())
 }
 
-/// Polls until `look` returns a value.
-async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) -> T {
-    let looking = async {
+/// Polls until `probe` returns a value.
+pub async fn poll_until<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut() -> F) -> T {
+    let polling = async {
         loop {
-            if let Some(found) = look().await {
-                return found;
+            if let Some(value) = probe().await {
+                return value;
             }
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, looking).await.unwrap()
+    tokio::time::timeout(TIMEOUT, polling).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,13 +98,13 @@ async fn added_member_becomes_voter_and_original_member_is_removed() {
         ["a", "b"].into()
     );
     // Leadership can only be transferred to the new member once it is a voter.
-    until(|| async { a.move_leader(b.member_id()).await.ok() }).await;
+    poll_until(|| async { a.move_leader(b.member_id()).await.ok() }).await;
     b.put(put("k", "3")).await.unwrap();
-    let gone = until(|| async {
+    let removal = poll_until(|| async {
         b.member_change(Change::Remove(a.member_id())).await.err().is_none().then_some(())
     });
-    gone.await;
-    tokio::time::timeout(DEADLINE, a.removed()).await.unwrap();
+    removal.await;
+    tokio::time::timeout(TIMEOUT, a.removed()).await.unwrap();
     a.shutdown().await;
     b.put(put("k", "4")).await.unwrap();
     assert_eq!(b.member_list().await.unwrap().members.len(), 1);
@@ -133,16 +133,16 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     let request = pb::RangeRequest { key: "k".into(), ..Default::default() };
     assert_eq!(b.range(request.clone()).await, Err(Error::NotSupportedForLearner));
     assert!(b.range(pb::RangeRequest { serializable: true, ..request.clone() }).await.is_ok());
-    let refused = json(second.0, "/v3/kv/put", r#"{"key":"aw=="}"#).await;
-    assert!(refused.contains(&Error::NotSupportedForLearner.to_string()), "{refused}");
+    let rejected = http_post_json(second.0, "/v3/kv/put", r#"{"key":"aw=="}"#).await;
+    assert!(rejected.contains(&Error::NotSupportedForLearner.to_string()), "{rejected}");
     assert!(http_get(second.0, "/health").await.contains(r#""health":"true""#));
     assert!(
         http_get(second.0, "/readyz")
             .await
             .contains("[+]linearizable_read ok\n[-]non_learner failed: not supported")
     );
-    until(|| async { a.member_change(Change::Promote(learner.id)).await.ok() }).await;
-    until(|| async { b.range(request.clone()).await.ok() }).await;
+    poll_until(|| async { a.member_change(Change::Promote(learner.id)).await.ok() }).await;
+    poll_until(|| async { b.range(request.clone()).await.ok() }).await;
     let metrics = http_get(first.0, "/metrics").await;
     let peer = format!("{{Local=\"{:x}\",Remote=\"{:x}\"}} 1\n", a.member_id(), b.member_id());
     for line in [
@@ -156,145 +156,17 @@ async fn a_learner_is_promoted_once_it_has_caught_up() {
     }
 }
 
-/// Saves a member's snapshot; returns its path and contents.
-async fn saved(member: SocketAddr, directory: &Path) -> (PathBuf, Vec<u8>) {
-    let file = directory.join("snapshot.db");
-    let client = backup::Client { endpoint: format!("http://{member}"), ..Default::default() };
-    client.save(&file).await.unwrap();
-    let bytes = std::fs::read(&file).unwrap();
-    (file, bytes)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_restores_into_a_new_cluster() {
-    let directory = tempfile::tempdir().unwrap();
-    let first = addresses();
-    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
-    let lease = a.lease_grant(pb::LeaseGrantRequest { id: 7, ttl: 600 }).await.unwrap().id;
-    a.put(put("k", "1")).await.unwrap();
-    a.put(pb::PutRequest { lease, ..put("k", "2") }).await.unwrap();
-    a.put(put("l", "3")).await.unwrap();
-    a.delete_range(pb::DeleteRangeRequest { key: "l".into(), ..Default::default() }).await.unwrap();
-    let channel =
-        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
-    let user = pb::AuthUserAddRequest {
-        name: "u".into(),
-        password: "secret".into(),
-        ..Default::default()
-    };
-    pb::auth_client::AuthClient::new(channel).user_add(user).await.unwrap();
-    let (file, bytes) = saved(first.0, directory.path()).await;
-    let found = backup::status(&file, false).unwrap();
-    assert_eq!(
-        (found.revision, found.total_keys, found.version.as_str()),
-        (a.revision(), 1, "3.6.0")
-    );
-    assert_eq!(
-        bytes.len() % 512,
-        32,
-        "etcdctl expects a 32-byte checksum after whole 512-byte blocks"
-    );
-    // Pick a token that gives the restored member a smaller ID, so that its first vote sorts before
-    // the old leader's entries of the same term.
-    let second = addresses();
-    let id = |token: &str| identity::member_id(&[format!("http://{}", second.1)], token);
-    let token =
-        (0..).map(|number| format!("t{number}")).find(|token| id(token) < a.member_id()).unwrap();
-    let mut restored = options("n", directory.path(), second, &[("n", second.1)]);
-    restored.initial_cluster_token = token;
-    let as_it_was = backup::RestoreOptions { bump_revision: Some(0), ..Default::default() };
-    backup::restore(&file, as_it_was, &restored).unwrap();
-    assert!(
-        backup::restore(&file, as_it_was, &restored).is_err(),
-        "the data directory is not empty"
-    );
-    let n = start(restored).await;
-    assert_eq!(n.member_list().await.unwrap().members.len(), 1);
-    for revision in 2..=a.revision() {
-        let all = pb::RangeRequest {
-            key: "a".into(),
-            range_end: "z".into(),
-            revision,
-            ..Default::default()
-        };
-        assert_eq!(
-            n.range(all.clone()).await.unwrap().kvs,
-            a.range(all).await.unwrap().kvs,
-            "at revision {revision}"
-        );
-    }
-    let channel =
-        Channel::from_shared(format!("http://{}", second.0)).unwrap().connect().await.unwrap();
-    let users = pb::auth_client::AuthClient::new(channel)
-        .user_list(pb::AuthUserListRequest {})
-        .await
-        .unwrap();
-    assert_eq!(users.into_inner().users, ["u"]);
-    n.lease_revoke(pb::LeaseRevokeRequest { id: lease }).await.unwrap();
-    assert_eq!(get(&n, "k").await, None, "revoking the restored lease deletes its key");
-    let third = addresses();
-    let later = options("later", directory.path(), third, &[("later", third.1)]);
-    backup::restore(
-        &file,
-        backup::RestoreOptions { bump_revision: Some(1000), ..Default::default() },
-        &later,
-    )
-    .unwrap();
-    let later = start(later).await;
-    assert_eq!(
-        (later.revision(), get(&later, "k").await.as_deref()),
-        (a.revision() + 1000, Some("2"))
-    );
-    let before = pb::RangeRequest { key: "k".into(), revision: a.revision(), ..Default::default() };
-    assert_eq!(later.range(before).await, Err(Error::Compacted));
-}
-
-/// A restored cluster has different member IDs than a cluster bootstrapped at the same URLs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restored_member_that_lost_its_data_is_rejected_as_bootstrapped() {
-    let directory = tempfile::tempdir().unwrap();
-    let first = addresses();
-    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
-    let (file, _) = saved(first.0, directory.path()).await;
-    a.shutdown().await;
-    let places = [addresses(), addresses()];
-    let cluster = [("b", places[0].1), ("c", places[1].1)];
-    let [b, c] = ["b", "c"]
-        .map(|name| options(name, directory.path(), places[usize::from(name == "c")], &cluster));
-    for options in [&b, &c] {
-        let restored = Options { initial_cluster_token: "restored".into(), ..options.clone() };
-        backup::restore(&file, Default::default(), &restored).unwrap();
-    }
-    let (b, lost) = tokio::join!(start(b), start(c.clone()));
-    until(|| async {
-        b.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(())
-    })
-    .await;
-    let member = format!("member {:x} has already been bootstrapped", lost.member_id());
-    lost.shutdown().await;
-    drop(lost);
-    std::fs::remove_dir_all(directory.path().join("c")).unwrap();
-    // Retry until the old member's ports are released.
-    let begun = until(|| async {
-        let message = Service::start(c.clone())
-            .await
-            .map_or_else(|error| error.to_string(), |_| "it started as a new member".to_owned());
-        Some(message).filter(|message| !message.contains("cannot listen"))
-    });
-    let message = begun.await;
-    assert!(message.contains(&member), "{message}");
-}
-
 /// Operators rely on this to recover a cluster in place, one member at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_with_new_token_bootstraps_while_old_members_still_run() {
     let directory = tempfile::tempdir().unwrap();
-    let places = [addresses(), addresses()];
-    let cluster = [("a", places[0].1), ("b", places[1].1)];
-    let [a, b] = ["a", "b"]
-        .map(|name| options(name, directory.path(), places[usize::from(name == "b")], &cluster));
+    let member_addresses = [addresses(), addresses()];
+    let cluster = [("a", member_addresses[0].1), ("b", member_addresses[1].1)];
+    let [a, b] = ["a", "b"].map(|name| {
+        options(name, directory.path(), member_addresses[usize::from(name == "b")], &cluster)
+    });
     let (a, old) = tokio::join!(start(a), start(b.clone()));
-    until(|| async {
+    poll_until(|| async {
         a.members().iter().all(|member| !member.client_ur_ls.is_empty()).then_some(())
     })
     .await;
@@ -303,63 +175,14 @@ async fn member_with_new_token_bootstraps_while_old_members_still_run() {
     std::fs::remove_dir_all(directory.path().join("b")).unwrap();
     let new = Options { initial_cluster_token: "new".into(), ..b };
     // Retry until the old member's ports are released.
-    let begun = until(|| async {
-        let refused =
+    let started = poll_until(|| async {
+        let rejected =
             Service::start(new.clone()).await.map(Running).err().map(|error| error.to_string());
-        Some(refused).filter(|refused| {
-            !refused.as_ref().is_some_and(|error| error.contains("cannot listen"))
+        Some(rejected).filter(|rejected| {
+            !rejected.as_ref().is_some_and(|error| error.contains("cannot listen"))
         })
     });
-    assert_eq!(begun.await, None);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_leaves_no_temporary_files() {
-    let directory = tempfile::tempdir().unwrap();
-    let first = addresses();
-    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
-    a.put(put("k", "1")).await.unwrap();
-    let channel =
-        Channel::from_shared(format!("http://{}", first.0)).unwrap().connect().await.unwrap();
-    let mut client = pb::maintenance_client::MaintenanceClient::new(channel);
-    let files = || std::fs::read_dir(directory.path().join("a/state")).unwrap().count();
-    let before = files();
-    let mut parts = client.snapshot(pb::SnapshotRequest {}).await.unwrap().into_inner();
-    let part = parts.message().await.unwrap().unwrap();
-    assert_eq!(
-        (part.blob.len() as u64 + part.remaining_bytes) % 4096,
-        0,
-        "whole pages come before the checksum"
-    );
-    assert_eq!(files(), before, "the file being sent is already unlinked");
-    // A client that cancels before any data is sent.
-    drop(client.snapshot(pb::SnapshotRequest {}).await.unwrap());
-    until(|| async { (files() == before).then_some(()) }).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restore_rejects_corrupt_or_truncated_snapshot() {
-    let directory = tempfile::tempdir().unwrap();
-    let first = addresses();
-    let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
-    a.put(put("k", "1")).await.unwrap();
-    let (file, bytes) = saved(first.0, directory.path()).await;
-    let refused = |bytes: &[u8]| {
-        std::fs::write(&file, bytes).unwrap();
-        let new = options("b", directory.path(), first, &[("b", first.1)]);
-        backup::restore(&file, Default::default(), &new).unwrap_err();
-        assert!(!new.data_dir.exists(), "a failed restore leaves no data directory");
-        backup::status(&file, false).unwrap_err()
-    };
-    for place in [0, bytes.len() / 2, bytes.len() - 1] {
-        let mut flipped = bytes.clone();
-        flipped[place] ^= 1;
-        assert!(matches!(refused(&flipped), backup::BackupError::Checksum { .. }));
-    }
-    for end in [0, 100, bytes.len() - 32, bytes.len() - 1] {
-        assert!(matches!(refused(&bytes[..end]), backup::BackupError::Unsealed));
-    }
-    assert!(matches!(refused(&bytes[512..]), backup::BackupError::Checksum { .. }));
+    assert_eq!(started.await, None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -370,12 +193,12 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     small.quota_bytes = 10_000;
     let a = start(small).await;
     let value = "v".repeat(1000);
-    let refused = loop {
+    let rejected = loop {
         if let Err(error) = a.put(put("k", &value)).await {
             break error;
         }
     };
-    assert_eq!(refused, Error::NoSpace);
+    assert_eq!(rejected, Error::NoSpace);
     let before = a.status().await.unwrap().raft_applied_index;
     for _ in 0..10 {
         assert_eq!(a.put(put("k", &value)).await, Err(Error::NoSpace));
@@ -399,7 +222,7 @@ async fn writes_over_quota_are_rejected_until_space_is_freed() {
     a.delete_range(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() }).await.unwrap();
     a.compact(pb::CompactionRequest { revision: a.revision(), physical: true }).await.unwrap();
     // The alarm clears automatically.
-    until(|| async { a.put(put("k", "1")).await.ok() }).await;
+    poll_until(|| async { a.put(put("k", "1")).await.ok() }).await;
 }
 
 /// Simulates a crash after the member wrote its identity but before it wrote the initial
@@ -455,17 +278,17 @@ async fn role_permissions_are_enforced() {
         auth.authenticate(wrong).await.unwrap_err().message(),
         Error::AuthFailed.to_string()
     );
-    let right = pb::AuthenticateRequest { name: "u".into(), password: "secret".into() };
-    let token = auth.authenticate(right).await.unwrap().into_inner().token;
+    let correct = pb::AuthenticateRequest { name: "u".into(), password: "secret".into() };
+    let token = auth.authenticate(correct).await.unwrap().into_inner().token;
     let mut kv = pb::kv_client::KvClient::new(channel);
-    let by_user = |request: pb::PutRequest| {
+    let with_token = |request: pb::PutRequest| {
         let mut request = tonic::Request::new(request);
         request.metadata_mut().insert("token", MetadataValue::try_from(token.as_str()).unwrap());
         request
     };
-    kv.put(by_user(put("mine/1", "x"))).await.unwrap();
+    kv.put(with_token(put("mine/1", "x"))).await.unwrap();
     assert_eq!(
-        kv.put(by_user(put("other", "x"))).await.unwrap_err().code(),
+        kv.put(with_token(put("other", "x"))).await.unwrap_err().code(),
         Code::PermissionDenied
     );
     assert_eq!(
@@ -478,17 +301,20 @@ async fn role_permissions_are_enforced() {
     // Attaching a key to a lease restricts which users may renew the lease, so it requires write
     // access to the lease's other keys.
     let attached = pb::PutRequest { lease, ..put("mine/1", "x") };
-    assert_eq!(kv.put(by_user(attached.clone())).await.unwrap_err().code(), Code::PermissionDenied);
-    let within = |request| pb::TxnRequest {
+    assert_eq!(
+        kv.put(with_token(attached.clone())).await.unwrap_err().code(),
+        Code::PermissionDenied
+    );
+    let wrap_in_txn = |request| pb::TxnRequest {
         success: vec![pb::RequestOp { request: Some(request) }],
         ..Default::default()
     };
-    let mut txn = within(Request::RequestPut(attached));
+    let mut txn = wrap_in_txn(Request::RequestPut(attached));
     for _ in 0..2 {
         let mut request = tonic::Request::new(txn.clone());
         request.metadata_mut().insert("token", MetadataValue::try_from(token.as_str()).unwrap());
         assert_eq!(kv.txn(request).await.unwrap_err().code(), Code::PermissionDenied, "{txn:?}");
-        txn = within(Request::RequestTxn(txn));
+        txn = wrap_in_txn(Request::RequestTxn(txn));
     }
 }
 
@@ -506,9 +332,9 @@ async fn force_new_cluster_keeps_data_and_drops_other_members() {
     other.shutdown().await;
     // The files stay locked until the handle is dropped.
     drop(a);
-    let mut alone = options("a", directory.path(), first, &cluster);
-    alone.force_new_cluster = true;
-    let a = start(alone).await;
+    let mut forced = options("a", directory.path(), first, &cluster);
+    forced.force_new_cluster = true;
+    let a = start(forced).await;
     assert_eq!(get(&a, "k").await.as_deref(), Some("1"));
     assert_eq!(a.member_list().await.unwrap().members.len(), 1);
     a.put(put("k", "2")).await.unwrap();
@@ -520,7 +346,7 @@ async fn restarted_member_serves_only_after_catching_up() {
     let directory = tempfile::tempdir().unwrap();
     let ports = [addresses(), addresses(), addresses()];
     let cluster = [("a", ports[0].1), ("b", ports[1].1), ("c", ports[2].1)];
-    let member = |at: usize| options(cluster[at].0, directory.path(), ports[at], &cluster);
+    let member = |index: usize| options(cluster[index].0, directory.path(), ports[index], &cluster);
     let (a, b, c) = tokio::join!(start(member(0)), start(member(1)), start(member(2)));
     c.put(put("k", "old")).await.unwrap();
     c.shutdown().await;
@@ -531,17 +357,17 @@ async fn restarted_member_serves_only_after_catching_up() {
     // Restart the third member without a quorum, so that it cannot catch up.
     a.shutdown().await;
     drop(a);
-    let back = Running(Service::start(member(2)).await.unwrap());
+    let restarted = Running(Service::start(member(2)).await.unwrap());
     let channel =
         Channel::from_shared(format!("http://{}", ports[2].0)).unwrap().connect().await.unwrap();
     let mut reader = pb::kv_client::KvClient::new(channel);
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
     let reading = tokio::spawn(async move { reader.range(read).await });
     let a = start(member(0)).await;
-    let found =
-        tokio::time::timeout(DEADLINE, reading).await.unwrap().unwrap().unwrap().into_inner();
-    assert_eq!(found.kvs[0].value, "new");
-    back.shutdown().await;
+    let fetched =
+        tokio::time::timeout(TIMEOUT, reading).await.unwrap().unwrap().unwrap().into_inner();
+    assert_eq!(fetched.kvs[0].value, "new");
+    restarted.shutdown().await;
     a.shutdown().await;
 }
 
@@ -553,8 +379,10 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
     extensive.extensive_metrics = true;
     let a = start(extensive).await;
     // JSON omits zero values, and etcd clients expect these fields to be present.
-    assert!(json(first.0, "/v3/maintenance/status", "{}").await.contains(r#""dbSizeInUse":"#));
-    assert!(json(first.0, "/v3/maintenance/hash", "{}").await.contains(r#""hash":"#));
+    assert!(
+        http_post_json(first.0, "/v3/maintenance/status", "{}").await.contains(r#""dbSizeInUse":"#)
+    );
+    assert!(http_post_json(first.0, "/v3/maintenance/hash", "{}").await.contains(r#""hash":"#));
     a.put(put("k", "v")).await.unwrap();
     assert!(http_get(first.0, "/version").await.contains(r#""etcdserver":"3.6"#));
     assert!(http_get(first.0, "/debug/vars").await.contains(r#"{"cmdline":["#));
@@ -587,10 +415,14 @@ async fn http_endpoints_and_json_gateway_share_the_grpc_port() {
         assert!(metrics.contains(name), "{name} is missing");
     }
     assert!(http_get(first.0, "/nothing").await.starts_with("HTTP/1.1 404"));
-    assert!(json(first.0, "/v3/kv/range", r#"{"key":"aw=="}"#).await.contains(r#""value":"dg==""#));
+    assert!(
+        http_post_json(first.0, "/v3/kv/range", r#"{"key":"aw=="}"#)
+            .await
+            .contains(r#""value":"dg==""#)
+    );
 }
 
-async fn json(address: SocketAddr, path: &str, body: &str) -> String {
+async fn http_post_json(address: SocketAddr, path: &str, body: &str) -> String {
     let length = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\n\
@@ -611,9 +443,9 @@ async fn http_get(address: SocketAddr, path: &str) -> String {
 async fn http_request(address: SocketAddr, request: &str) -> String {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(DEADLINE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    answer
+    let mut response = String::new();
+    tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -623,8 +455,9 @@ async fn regranted_lease_id_gets_a_new_deadline() {
     let a = start(options("a", directory.path(), first, &[("a", first.1)])).await;
     a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 1 }).await.unwrap();
     // Grant the ID again as soon as the first lease expires.
-    until(|| async { a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.ok() }).await;
-    let left =
+    poll_until(|| async { a.lease_grant(pb::LeaseGrantRequest { id: 5, ttl: 60 }).await.ok() })
+        .await;
+    let remaining =
         a.lease_time_to_live(pb::LeaseTimeToLiveRequest { id: 5, keys: false }).await.unwrap().ttl;
-    assert!(left > 50, "{left} seconds are left");
+    assert!(remaining > 50, "{remaining} seconds are left");
 }

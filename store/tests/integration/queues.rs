@@ -16,7 +16,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::common::Running;
-use crate::single_member::within;
+use crate::single_member::with_timeout;
 
 /// Starts a member and opens a channel to it.
 async fn member(directory: &tempfile::TempDir) -> (Running, Channel) {
@@ -39,10 +39,10 @@ async fn released_lock_is_acquired_by_next_waiter() {
         let mut client = LockClient::new(channel.clone());
         async move { client.lock(LockRequest { name: "jobs".into(), lease }).await }
     };
-    let held = within(lock(first)).await.unwrap().into_inner();
+    let held = with_timeout(lock(first)).await.unwrap().into_inner();
     assert_eq!(held.key, format!("jobs/{first:x}"), "the key layout matches etcd's client library");
     assert_eq!(
-        within(lock(first)).await.unwrap().into_inner().key,
+        with_timeout(lock(first)).await.unwrap().into_inner().key,
         held.key,
         "the holder can acquire the lock again"
     );
@@ -50,7 +50,7 @@ async fn released_lock_is_acquired_by_next_waiter() {
     // Wait until the second client is queued before unlocking.
     let waiting = format!("jobs/{second:x}");
     let request = || pb::RangeRequest { key: waiting.clone().into(), ..Default::default() };
-    within(async {
+    with_timeout(async {
         while handle.range(request()).await.unwrap().kvs.is_empty() {
             tokio::task::yield_now().await;
         }
@@ -58,10 +58,10 @@ async fn released_lock_is_acquired_by_next_waiter() {
     .await;
     assert!(!next.is_finished());
     LockClient::new(channel.clone()).unlock(UnlockRequest { key: held.key }).await.unwrap();
-    assert_eq!(within(next).await.unwrap().unwrap().into_inner().key, waiting);
+    assert_eq!(with_timeout(next).await.unwrap().unwrap().into_inner().key, waiting);
     // Revoking the holder's lease releases the lock, so a third client acquires it immediately.
     handle.lease_revoke(pb::LeaseRevokeRequest { id: second }).await.unwrap();
-    within(lock(0)).await.unwrap();
+    with_timeout(lock(0)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,23 +69,26 @@ async fn election_leader_can_proclaim_and_resign() {
     let directory = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&directory).await;
     let mut client = ElectionClient::new(channel.clone());
-    let about = || LeaderRequest { name: "chair".into() };
-    let none = client.leader(about()).await.unwrap_err();
-    assert_eq!((none.code(), none.message()), (Code::Unknown, "election: no leader"));
-    let mut observed = client.observe(about()).await.unwrap().into_inner();
+    let leader_request = || LeaderRequest { name: "chair".into() };
+    let no_leader = client.leader(leader_request()).await.unwrap_err();
+    assert_eq!((no_leader.code(), no_leader.message()), (Code::Unknown, "election: no leader"));
+    let mut observed = client.observe(leader_request()).await.unwrap().into_inner();
     let lease = lease(&handle).await;
     let campaign = CampaignRequest { name: "chair".into(), lease, value: "one".into() };
-    let leader = within(client.campaign(campaign)).await.unwrap().into_inner().leader;
-    assert_eq!(within(observed.message()).await.unwrap().unwrap().kv.unwrap().value, "one");
+    let leader = with_timeout(client.campaign(campaign)).await.unwrap().into_inner().leader;
+    assert_eq!(with_timeout(observed.message()).await.unwrap().unwrap().kv.unwrap().value, "one");
     client.proclaim(ProclaimRequest { leader: leader.clone(), value: "two".into() }).await.unwrap();
-    assert_eq!(within(observed.message()).await.unwrap().unwrap().kv.unwrap().value, "two");
-    assert_eq!(client.leader(about()).await.unwrap().into_inner().kv.unwrap().value, "two");
+    assert_eq!(with_timeout(observed.message()).await.unwrap().unwrap().kv.unwrap().value, "two");
+    assert_eq!(
+        client.leader(leader_request()).await.unwrap().into_inner().kv.unwrap().value,
+        "two"
+    );
     client.resign(ResignRequest { leader: leader.clone() }).await.unwrap();
-    let refused =
+    let rejected =
         client.proclaim(ProclaimRequest { leader, value: "three".into() }).await.unwrap_err();
-    assert_eq!(refused.message(), "election: not leader");
-    let refused = client.resign(ResignRequest { leader: None }).await.unwrap_err();
-    assert_eq!(refused.message(), "\"leader\" field must be provided");
+    assert_eq!(rejected.message(), "election: not leader");
+    let rejected = client.resign(ResignRequest { leader: None }).await.unwrap_err();
+    assert_eq!(rejected.message(), "\"leader\" field must be provided");
 }
 
 /// Adding a watch from an old revision must not lower the stream's progress revision, because
@@ -95,7 +98,7 @@ async fn stream_progress_revision_never_decreases() {
     let directory = tempfile::tempdir().unwrap();
     let (handle, channel) = member(&directory).await;
     let (requests, stream) = mpsc::channel(16);
-    let ask = |request| {
+    let send = |request| {
         let requests = requests.clone();
         async move { requests.send(pb::WatchRequest { request_union: Some(request) }).await.unwrap() }
     };
@@ -105,8 +108,8 @@ async fn stream_progress_revision_never_decreases() {
         RequestUnion::CreateRequest(request)
     };
     let progress = || RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-    ask(create(1)).await;
-    let mut answers =
+    send(create(1)).await;
+    let mut responses =
         WatchClient::new(channel).watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
     let mut last = 0;
     for round in 0..50 {
@@ -117,12 +120,12 @@ async fn stream_progress_revision_never_decreases() {
         };
         let written = handle.put(put).await.unwrap().header.unwrap().revision;
         // Replay the whole history alongside watches that are further ahead.
-        ask(create(1)).await;
-        ask(progress()).await;
+        send(create(1)).await;
+        send(progress()).await;
         loop {
-            let answer = within(answers.message()).await.unwrap().unwrap();
-            let revision = answer.header.as_ref().unwrap().revision;
-            if answer.watch_id == -1 {
+            let response = with_timeout(responses.message()).await.unwrap().unwrap();
+            let revision = response.header.as_ref().unwrap().revision;
+            if response.watch_id == -1 {
                 assert!(
                     revision >= last,
                     "progress revision {revision} was reported after revision {last}"
@@ -130,11 +133,11 @@ async fn stream_progress_revision_never_decreases() {
                 last = revision;
                 break;
             }
-            if !answer.events.is_empty() {
+            if !response.events.is_empty() {
                 // Progress must also cover every event delivered so far; new watches replay older
                 // revisions.
                 last = last.max(
-                    answer
+                    response
                         .events
                         .iter()
                         .map(|event| event.kv.as_ref().unwrap().mod_revision)
@@ -156,11 +159,11 @@ async fn idle_watch_receives_progress_notifications() {
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
     let requests =
         tokio_stream::StreamExt::chain(tokio_stream::once(request), tokio_stream::pending());
-    let mut answers = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
-    assert!(within(answers.message()).await.unwrap().unwrap().created);
+    let mut responses = WatchClient::new(channel).watch(requests).await.unwrap().into_inner();
+    assert!(with_timeout(responses.message()).await.unwrap().unwrap().created);
     for _ in 0..2 {
-        let note = within(answers.message()).await.unwrap().unwrap();
-        assert!(note.events.is_empty() && !note.canceled);
-        assert_eq!(note.header.unwrap().revision, handle.revision());
+        let notification = with_timeout(responses.message()).await.unwrap().unwrap();
+        assert!(notification.events.is_empty() && !notification.canceled);
+        assert_eq!(notification.header.unwrap().revision, handle.revision());
     }
 }

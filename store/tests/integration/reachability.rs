@@ -16,35 +16,35 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
 /// Test timeout: several times the combined duration of failure detection, an election and a write.
-const DEADLINE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A TCP proxy in front of a member's peer port. It closes new connections from addresses in
-/// `refused`. When an address is added to `refused`, its existing connections are silently
+/// `blocked`. When an address is added to `blocked`, its existing connections are silently
 /// blackholed in both directions.
 async fn peer_proxy(
     listener: TcpListener,
     member: SocketAddr,
-    refused: watch::Receiver<Vec<IpAddr>>,
+    blocked: watch::Receiver<Vec<IpAddr>>,
 ) {
-    while let Ok((mut caller, from)) = listener.accept().await {
-        let mut refused = refused.clone();
-        if refused.borrow().contains(&from.ip()) {
+    while let Ok((mut downstream, from)) = listener.accept().await {
+        let mut blocked = blocked.clone();
+        if blocked.borrow().contains(&from.ip()) {
             continue;
         }
         tokio::spawn(async move {
             let closed =
-                async { drop(refused.wait_for(|refused| refused.contains(&from.ip())).await) };
-            let pass = async {
-                let mut called = TcpStream::connect(member).await?;
-                tokio::io::copy_bidirectional(&mut caller, &mut called).await
+                async { drop(blocked.wait_for(|blocked| blocked.contains(&from.ip())).await) };
+            let forward = async {
+                let mut upstream = TcpStream::connect(member).await?;
+                tokio::io::copy_bidirectional(&mut downstream, &mut upstream).await
             };
             tokio::select! {
                 biased;
                 () = closed => {}
-                _ = pass => return,
+                _ = forward => return,
             }
             // Keep the socket open, so that the dialer sees no error.
             std::future::pending::<()>().await;
@@ -53,26 +53,27 @@ async fn peer_proxy(
 }
 
 struct Cluster {
-    places: Vec<IpAddr>,
-    doors: Vec<watch::Sender<Vec<IpAddr>>>,
+    addresses: Vec<IpAddr>,
+    blocklists: Vec<watch::Sender<Vec<IpAddr>>>,
     members: Vec<Running>,
     _directory: tempfile::TempDir,
 }
 
 impl Cluster {
-    /// Starts three members whose proxies all block the members in `refused`.
-    async fn start(refused: &[usize]) -> Self {
+    /// Starts three members whose proxies all block the members in `blocked`.
+    async fn start(blocked: &[usize]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let name = |member: usize| format!("m{member}");
-        let places: Vec<_> = (0..3).map(|_| own_address()).collect();
-        let at = |port| places.iter().map(move |ip| SocketAddr::new(*ip, port));
-        let refused: Vec<_> = refused.iter().map(|member| places[*member]).collect();
-        let doors: Vec<_> = places.iter().map(|_| watch::Sender::new(refused.clone())).collect();
-        for ((outside, inside), refused) in at(2381).zip(at(2380)).zip(&doors) {
+        let addresses: Vec<_> = (0..3).map(|_| unique_loopback_address()).collect();
+        let at = |port| addresses.iter().map(move |ip| SocketAddr::new(*ip, port));
+        let blocked: Vec<_> = blocked.iter().map(|member| addresses[*member]).collect();
+        let blocklists: Vec<_> =
+            addresses.iter().map(|_| watch::Sender::new(blocked.clone())).collect();
+        for ((outside, inside), blocked) in at(2381).zip(at(2380)).zip(&blocklists) {
             tokio::spawn(peer_proxy(
                 TcpListener::bind(outside).await.unwrap(),
                 inside,
-                refused.subscribe(),
+                blocked.subscribe(),
             ));
         }
         let mut members = Vec::new();
@@ -81,19 +82,19 @@ impl Cluster {
                 Options::new(&name(number), directory.path().join(name(number)), client, peer);
             options.initial_cluster = at(2381)
                 .enumerate()
-                .map(|(other, door)| (name(other), format!("http://{door}")))
+                .map(|(other, proxy)| (name(other), format!("http://{proxy}")))
                 .collect();
             options.peer_address = Some(peer.ip());
             members.push(Running(Service::start(options).await.unwrap()));
         }
-        Self { places, doors, members, _directory: directory }
+        Self { addresses, blocklists, members, _directory: directory }
     }
 
     /// Writes through a member, retrying because a write can fail during a leader change.
     async fn write(&self, member: usize) {
         let put = || pb::PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
         let writing = async { while self.members[member].put(put()).await.is_err() {} };
-        tokio::time::timeout(DEADLINE, writing).await.unwrap();
+        tokio::time::timeout(TIMEOUT, writing).await.unwrap();
     }
 
     fn leader(&self, seen_by: usize) -> Option<usize> {
@@ -109,7 +110,7 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
         cluster.write(member).await;
     }
     let leader = cluster.leader(0).unwrap();
-    cluster.doors[leader].send_replace(cluster.places.clone());
+    cluster.blocklists[leader].send_replace(cluster.addresses.clone());
     let other = (leader + 1) % 3;
     let another = (leader + 2) % 3;
     let moved = async {
@@ -117,12 +118,12 @@ async fn leader_that_cannot_be_dialed_transfers_leadership() {
         let old = Some(cluster.members[leader].member_id());
         drop(
             leadership
-                .wait_for(|seen| seen.leader_id.is_some() && seen.leader_id != old)
+                .wait_for(|observed| observed.leader_id.is_some() && observed.leader_id != old)
                 .await
                 .unwrap(),
         );
     };
-    tokio::time::timeout(DEADLINE, moved).await.unwrap();
+    tokio::time::timeout(TIMEOUT, moved).await.unwrap();
     cluster.write(other).await;
     cluster.write(another).await;
 }
@@ -136,9 +137,9 @@ async fn member_that_cannot_dial_peers_still_serves_clients() {
         "member 1 cannot become leader, because its vote requests reach no peer"
     );
     let read = pb::RangeRequest { key: "k".into(), ..Default::default() };
-    let found =
-        tokio::time::timeout(DEADLINE, cluster.members[1].range(read)).await.unwrap().unwrap();
-    assert_eq!(found.count, 1);
+    let fetched =
+        tokio::time::timeout(TIMEOUT, cluster.members[1].range(read)).await.unwrap().unwrap();
+    assert_eq!(fetched.count, 1);
 }
 
 /// The notification arrives while the member's own removal request is in flight.
@@ -147,26 +148,28 @@ async fn removed_member_is_notified_even_if_the_others_stop() {
     let cluster = Cluster::start(&[]).await;
     cluster.write(0).await;
     let leader = cluster.leader(0).unwrap();
-    let gone = &cluster.members[(leader + 1) % 3];
+    let removed = &cluster.members[(leader + 1) % 3];
     let other = &cluster.members[(leader + 2) % 3];
-    let removing =
-        async { while gone.member_change(Change::Remove(gone.member_id())).await.is_err() {} };
-    tokio::time::timeout(DEADLINE, removing).await.unwrap();
+    let removing = async {
+        while removed.member_change(Change::Remove(removed.member_id())).await.is_err() {}
+    };
+    tokio::time::timeout(TIMEOUT, removing).await.unwrap();
     tokio::join!(cluster.members[leader].shutdown(), other.shutdown());
-    tokio::time::timeout(DEADLINE, gone.removed()).await.unwrap();
+    tokio::time::timeout(TIMEOUT, removed.removed()).await.unwrap();
 }
 
 /// The member's address is mistakenly configured as the third member of another cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_ignores_leader_of_another_cluster() {
     let directory = tempfile::tempdir().unwrap();
-    let [own, first, second] = [own_address(), own_address(), own_address()];
+    let [single_ip, first, second] =
+        [unique_loopback_address(), unique_loopback_address(), unique_loopback_address()];
     let start = async |name: &str, cluster: &[(&str, IpAddr)]| {
-        let place = cluster.iter().find(|(member, _)| *member == name).unwrap().1;
-        let [client, peer] = [2379, 2380].map(|port| SocketAddr::new(place, port));
+        let ip = cluster.iter().find(|(member, _)| *member == name).unwrap().1;
+        let [client, peer] = [2379, 2380].map(|port| SocketAddr::new(ip, port));
         let mut options = Options::new(name, directory.path().join(name), client, peer);
-        let url = |(name, place): &(&str, IpAddr)| {
-            ((*name).to_owned(), format!("http://{}", SocketAddr::new(*place, 2380)))
+        let url = |(name, ip): &(&str, IpAddr)| {
+            ((*name).to_owned(), format!("http://{}", SocketAddr::new(*ip, 2380)))
         };
         options.initial_cluster = cluster.iter().map(url).collect();
         Running(Service::start(options).await.unwrap())
@@ -174,29 +177,29 @@ async fn member_ignores_leader_of_another_cluster() {
     let write = async |member: &Running, key: &str| {
         let put = || pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
         let writing = async { while member.put(put()).await.is_err() {} };
-        tokio::time::timeout(DEADLINE, writing).await.unwrap();
+        tokio::time::timeout(TIMEOUT, writing).await.unwrap();
     };
-    let alone = start("alone", &[("alone", own)]).await;
-    write(&alone, "own").await;
-    let cluster = [("first", first), ("second", second), ("mistake", own)];
-    let (one, _other) = tokio::join!(start("first", &cluster), start("second", &cluster));
+    let single = start("alone", &[("alone", single_ip)]).await;
+    write(&single, "own").await;
+    let cluster = [("first", first), ("second", second), ("mistake", single_ip)];
+    let (leader, _other) = tokio::join!(start("first", &cluster), start("second", &cluster));
     for number in 0..100 {
-        write(&one, &format!("their-{number}")).await;
+        write(&leader, &format!("their-{number}")).await;
     }
-    write(&alone, "own-too").await;
+    write(&single, "own-too").await;
     let all = pb::RangeRequest { key: "a".into(), range_end: "z".into(), ..Default::default() };
-    let found = tokio::time::timeout(DEADLINE, alone.range(all)).await.unwrap().unwrap();
-    let keys: Vec<_> = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect();
+    let fetched = tokio::time::timeout(TIMEOUT, single.range(all)).await.unwrap().unwrap();
+    let keys: Vec<_> = fetched.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key)).collect();
     assert_eq!(keys, ["own", "own-too"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_removal_completes_after_request_is_cancelled() {
     let directory = tempfile::tempdir().unwrap();
-    let places = [("a", own_address()), ("b", own_address())];
+    let addresses = [("a", unique_loopback_address()), ("b", unique_loopback_address())];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |number: usize| {
-        let (name, ip) = places[number];
+        let (name, ip) = addresses[number];
         let mut options = Options::new(
             name,
             directory.path().join(name),
@@ -204,16 +207,16 @@ async fn member_removal_completes_after_request_is_cancelled() {
             SocketAddr::new(ip, 2380),
         );
         options.initial_cluster =
-            places[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
+            addresses[..=number].iter().map(|(name, ip)| ((*name).to_owned(), url(*ip))).collect();
         // Keep the first member as leader throughout.
-        options.election = (DEADLINE, 2 * DEADLINE);
+        options.election = (TIMEOUT, 2 * TIMEOUT);
         options.strict_reconfig_check = false;
         options
     };
     let removing = async {
         let a = Running(Service::start(options(0)).await.unwrap());
         a.ready().await.unwrap();
-        let id = a.member_add(vec![url(places[1].1)], true, 1).await.unwrap().id;
+        let id = a.member_add(vec![url(addresses[1].1)], true, 1).await.unwrap().id;
         let b = Running(
             Service::start(Options { initial_cluster_state: ClusterState::Existing, ..options(1) })
                 .await
@@ -233,7 +236,7 @@ async fn member_removal_completes_after_request_is_cancelled() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, Box::pin(removing))
+    tokio::time::timeout(TIMEOUT, Box::pin(removing))
         .await
         .expect("the member is neither there nor gone");
 }
@@ -246,7 +249,8 @@ async fn channel(ip: IpAddr) -> Channel {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_is_dialed_at_its_updated_peer_url() {
     let directory = tempfile::tempdir().unwrap();
-    let [first, wrong, right] = [own_address(), own_address(), own_address()];
+    let [first, wrong, correct] =
+        [unique_loopback_address(), unique_loopback_address(), unique_loopback_address()];
     let url = |ip: IpAddr| format!("http://{ip}:2380");
     let options = |name: &str, ip: IpAddr| {
         let mut options = Options::new(
@@ -257,7 +261,7 @@ async fn member_is_dialed_at_its_updated_peer_url() {
         );
         options.initial_cluster = vec![("a".to_owned(), url(first))];
         // Keep the first member as leader throughout.
-        options.election = (DEADLINE, 2 * DEADLINE);
+        options.election = (TIMEOUT, 2 * TIMEOUT);
         options
     };
     let updating = async {
@@ -266,29 +270,29 @@ async fn member_is_dialed_at_its_updated_peer_url() {
         let id = a.member_add(vec![url(wrong)], true, 1).await.unwrap().id;
         let mut client = ClusterClient::new(channel(first).await);
         let update = |id: u64, url: String| pb::MemberUpdateRequest { id, peer_ur_ls: vec![url] };
-        for (request, refusal) in [
+        for (request, expected) in [
             (update(id, url(first)), Error::PeerUrlExists),
             (update(id, "nowhere".to_owned()), Error::MemberBadUrls),
-            (update(0, url(right)), Error::MemberNotFound),
+            (update(0, url(correct)), Error::MemberNotFound),
         ] {
             assert_eq!(
                 client.member_update(request).await.unwrap_err().message(),
-                refusal.to_string()
+                expected.to_string()
             );
         }
         let members =
-            client.member_update(update(id, url(right))).await.unwrap().into_inner().members;
+            client.member_update(update(id, url(correct))).await.unwrap().into_inner().members;
         let moved = members.iter().find(|member| member.id == id).unwrap();
-        assert_eq!(moved.peer_ur_ls, [url(right)]);
+        assert_eq!(moved.peer_ur_ls, [url(correct)]);
         assert!(moved.is_learner);
         let mut joining =
-            Options { initial_cluster_state: ClusterState::Existing, ..options("b", right) };
-        joining.initial_cluster.push(("b".to_owned(), url(right)));
+            Options { initial_cluster_state: ClusterState::Existing, ..options("b", correct) };
+        joining.initial_cluster.push(("b".to_owned(), url(correct)));
         let b = Running(Service::start(joining).await.unwrap());
         b.ready().await.unwrap();
         assert_eq!(b.member_id(), id);
     };
-    tokio::time::timeout(DEADLINE, Box::pin(updating))
+    tokio::time::timeout(TIMEOUT, Box::pin(updating))
         .await
         .expect("the leader calls where the member was");
 }
@@ -296,15 +300,15 @@ async fn member_is_dialed_at_its_updated_peer_url() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn move_leader_requires_the_leader_and_a_valid_target() {
     let cluster = Cluster::start(&[]).await;
-    let ask = async |member: usize, target_id: u64| {
-        let mut client = MaintenanceClient::new(channel(cluster.places[member]).await);
+    let move_leader = async |member: usize, target_id: u64| {
+        let mut client = MaintenanceClient::new(channel(cluster.addresses[member]).await);
         client
             .move_leader(pb::MoveLeaderRequest { target_id })
             .await
             .map(drop)
             .map_err(|status| status.message().to_owned())
     };
-    let refused = |error: Error| Err::<(), String>(error.to_string());
+    let rejected = |error: Error| Err::<(), String>(error.to_string());
     // An election can occur between any two requests; if so, repeat the whole sequence.
     let moving = async {
         loop {
@@ -312,17 +316,17 @@ async fn move_leader_requires_the_leader_and_a_valid_target() {
             let Some(leader) = cluster.leader(0) else { continue };
             let next = (leader + 1) % 3;
             let id = cluster.members[next].member_id();
-            if ask(next, id).await == refused(Error::NotLeader)
-                && ask(leader, 1).await == refused(Error::BadLeaderTransferee)
-                && ask(leader, id).await.is_ok()
-                && ask(leader, id).await == refused(Error::NotLeader)
-                && ask(next, id).await.is_ok()
+            if move_leader(next, id).await == rejected(Error::NotLeader)
+                && move_leader(leader, 1).await == rejected(Error::BadLeaderTransferee)
+                && move_leader(leader, id).await.is_ok()
+                && move_leader(leader, id).await == rejected(Error::NotLeader)
+                && move_leader(next, id).await.is_ok()
             {
                 break;
             }
         }
     };
-    tokio::time::timeout(2 * DEADLINE, Box::pin(moving))
+    tokio::time::timeout(2 * TIMEOUT, Box::pin(moving))
         .await
         .expect("leadership does not move as it is asked to");
 }

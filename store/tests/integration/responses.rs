@@ -15,7 +15,7 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-use crate::single_member::within;
+use crate::single_member::with_timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
@@ -27,8 +27,11 @@ async fn leases_are_listed_in_the_order_in_which_they_were_granted() {
             .push(member.lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().id);
     }
     let mut client = LeaseClient::new(crate::single_member::channel(&member).await);
-    let listed =
-        within(client.lease_leases(pb::LeaseLeasesRequest {})).await.unwrap().into_inner().leases;
+    let listed = with_timeout(client.lease_leases(pb::LeaseLeasesRequest {}))
+        .await
+        .unwrap()
+        .into_inner()
+        .leases;
     assert_eq!(listed.iter().map(|lease| lease.id).collect::<Vec<_>>(), granted);
 }
 
@@ -73,8 +76,8 @@ async fn hash_kv_matches_etcd() {
         member.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     };
     let check = async |revision: i64, hash: u32, compact_revision: i64| {
-        let found = member.hash_kv(revision).await.unwrap();
-        assert_eq!((found.hash, found.compact_revision), (hash, compact_revision), "{revision}");
+        let actual = member.hash_kv(revision).await.unwrap();
+        assert_eq!((actual.hash, actual.compact_revision), (hash, compact_revision), "{revision}");
     };
     for requests in [
         vec![put("b", "1"), put("a", "2")],
@@ -127,17 +130,18 @@ async fn member_list_and_nested_txn_headers_have_no_revision() {
     let member = crate::single_member::member(&directory).await;
     let put = Request::RequestPut(pb::PutRequest { key: "k".into(), ..Default::default() });
     let range = Request::RequestRange(pb::RangeRequest { key: "k".into(), ..Default::default() });
-    let of = |request| pb::TxnRequest {
+    let wrap_in_txn = |request| pb::TxnRequest {
         success: vec![pb::RequestOp { request: Some(request) }],
         ..Default::default()
     };
     for request in [put, range] {
-        let answer = member.txn(of(Request::RequestTxn(of(request)))).await.unwrap();
-        assert_eq!(answer.header.unwrap().revision, 2);
-        let Some(Response::ResponseTxn(within)) = &answer.responses[0].response else {
-            panic!("{answer:?}")
+        let response =
+            member.txn(wrap_in_txn(Request::RequestTxn(wrap_in_txn(request)))).await.unwrap();
+        assert_eq!(response.header.unwrap().revision, 2);
+        let Some(Response::ResponseTxn(nested)) = &response.responses[0].response else {
+            panic!("{response:?}")
         };
-        assert_eq!(within.header, Some(pb::ResponseHeader::default()));
+        assert_eq!(nested.header, Some(pb::ResponseHeader::default()));
     }
     assert_eq!(member.member_list().await.unwrap().header.unwrap().revision, 0);
 }
@@ -149,23 +153,23 @@ async fn cors_headers_are_sent_only_for_allowed_origins() {
         options.origins = Some(vec!["http://a:1".to_owned()])
     })
     .await;
-    let ask = async |method: &str, path: &str, origin: &str| {
+    let send = async |method: &str, path: &str, origin: &str| {
         let mut stream =
             tokio::net::TcpStream::connect(member.client_address().to_string()).await.unwrap();
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: a\r\nOrigin: {origin}\r\nConnection: close\r\n\r\n"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        within(stream.read_to_string(&mut answer)).await.unwrap();
+        let mut response = String::new();
+        with_timeout(stream.read_to_string(&mut response)).await.unwrap();
         (
-            answer.starts_with("HTTP/1.1 200 OK"),
-            answer.contains("access-control-allow-origin: http://a:1\r\n"),
+            response.starts_with("HTTP/1.1 200 OK"),
+            response.contains("access-control-allow-origin: http://a:1\r\n"),
         )
     };
-    assert_eq!(ask("OPTIONS", "/v3/kv/range", "http://a:1").await, (true, true));
-    assert_eq!(ask("GET", "/version", "http://a:1").await, (true, true));
-    assert_eq!(ask("GET", "/version", "http://b:1").await, (true, false));
+    assert_eq!(send("OPTIONS", "/v3/kv/range", "http://a:1").await, (true, true));
+    assert_eq!(send("GET", "/version", "http://a:1").await, (true, true));
+    assert_eq!(send("GET", "/version", "http://b:1").await, (true, false));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,12 +211,15 @@ async fn grpc_reflection_lists_services_and_returns_descriptors() {
         host: String::new(),
         message_request: Some(request),
     });
-    let mut answers = within(client.server_reflection_info(futures::stream::iter(requests)))
-        .await
-        .unwrap()
-        .into_inner();
-    let answer = within(answers.message()).await.unwrap().unwrap().message_response;
-    let Some(MessageResponse::ListServicesResponse(listed)) = &answer else { panic!("{answer:?}") };
+    let mut responses =
+        with_timeout(client.server_reflection_info(futures::stream::iter(requests)))
+            .await
+            .unwrap()
+            .into_inner();
+    let response = with_timeout(responses.message()).await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::ListServicesResponse(listed)) = &response else {
+        panic!("{response:?}")
+    };
     for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"]
         .map(|name| format!("etcdserverpb.{name}"))
     {
@@ -221,9 +228,9 @@ async fn grpc_reflection_lists_services_and_returns_descriptors() {
             "{name} is missing in {listed:?}"
         );
     }
-    let answer = within(answers.message()).await.unwrap().unwrap().message_response;
-    let Some(MessageResponse::FileDescriptorResponse(files)) = &answer else {
-        panic!("{answer:?}")
+    let response = with_timeout(responses.message()).await.unwrap().unwrap().message_response;
+    let Some(MessageResponse::FileDescriptorResponse(files)) = &response else {
+        panic!("{response:?}")
     };
     assert!(
         String::from_utf8_lossy(&files.file_descriptor_proto[0])

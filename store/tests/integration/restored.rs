@@ -10,23 +10,26 @@ use kontiki_store::error::Error;
 use kontiki_store::kv::Kv;
 use kontiki_store::{Options, Service, StartError, backup};
 
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns options for the members of one cluster, each with its own address.
 pub fn cluster(directory: &Path, names: &[&str]) -> Vec<Options> {
-    let places: Vec<_> = names.iter().map(|name| ((*name).to_owned(), own_address())).collect();
+    let addresses: Vec<_> =
+        names.iter().map(|name| ((*name).to_owned(), unique_loopback_address())).collect();
     let peer = |ip| SocketAddr::new(ip, 2380);
-    let members: Vec<_> =
-        places.iter().map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip)))).collect();
+    let members: Vec<_> = addresses
+        .iter()
+        .map(|(name, ip)| (name.clone(), format!("http://{}", peer(*ip))))
+        .collect();
     let options = |(name, ip): &(String, IpAddr)| {
         let mut options =
             Options::new(name, directory.join(name), SocketAddr::new(*ip, 2379), peer(*ip));
         options.initial_cluster.clone_from(&members);
         options
     };
-    places.iter().map(options).collect()
+    addresses.iter().map(options).collect()
 }
 
 pub async fn start(members: &[Options]) -> Vec<Running> {
@@ -35,7 +38,7 @@ pub async fn start(members: &[Options]) -> Vec<Running> {
         .map(|options| async move { Running(Service::start(options.clone()).await.unwrap()) });
     let running = futures::future::join_all(starting).await;
     for member in &running {
-        tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
     }
     running
 }
@@ -56,7 +59,7 @@ async fn repeated_restores_never_reuse_a_revision() {
     first[0].put(put("k")).await.unwrap();
     let mut file = directory.path().join("snapshot.db");
     save(&first[0], &file).await;
-    let mut seen = first[0].put(put("lost")).await.unwrap().header.unwrap().revision;
+    let mut last_revision = first[0].put(put("lost")).await.unwrap().header.unwrap().revision;
     for names in [["a", "b"], ["c", "d"], ["e", "f"], ["g", "h"]] {
         let members = cluster(directory.path(), &names);
         // Members are restored independently, at different times.
@@ -64,9 +67,10 @@ async fn repeated_restores_never_reuse_a_revision() {
             .iter()
             .for_each(|options| drop(backup::restore(&file, Default::default(), options).unwrap()));
         let running = start(&members).await;
-        let of_before = pb::RangeRequest { key: "k".into(), revision: seen, ..Default::default() };
+        let pre_restore =
+            pb::RangeRequest { key: "k".into(), revision: last_revision, ..Default::default() };
         assert_eq!(
-            running[0].range(of_before).await,
+            running[0].range(pre_restore).await,
             Err(Error::Compacted),
             "a client cannot resume from a pre-restore revision"
         );
@@ -75,14 +79,14 @@ async fn repeated_restores_never_reuse_a_revision() {
             file.set_file_name("of-a-restored-one.db");
             save(&running[0], &file).await;
         }
-        let now = running[0].put(put("new")).await.unwrap().header.unwrap().revision;
-        let found = running[1]
+        let revision = running[0].put(put("new")).await.unwrap().header.unwrap().revision;
+        let fetched = running[1]
             .range(pb::RangeRequest { key: "new".into(), ..Default::default() })
             .await
             .unwrap();
-        assert_eq!(found.kvs[0].mod_revision, now, "members agree");
-        assert!(now > seen, "{now} after {seen}");
-        seen = now;
+        assert_eq!(fetched.kvs[0].mod_revision, revision, "members agree");
+        assert!(revision > last_revision, "{revision} after {last_revision}");
+        last_revision = revision;
     }
 }
 
@@ -94,11 +98,14 @@ pub enum Divergence {
     MoreRevisions,
 }
 
-const ODDITIES: [Divergence; 3] =
+const DIVERGENCES: [Divergence; 3] =
     [Divergence::Value, Divergence::FewerRevisions, Divergence::MoreRevisions];
 
 /// Restores three members with matching logs, of which the third has a different state.
-pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Options> {
+pub async fn restore_with_divergent_member(
+    directory: &Path,
+    divergence: Divergence,
+) -> Vec<Options> {
     const VALUE: &[u8] = b"what all should have";
     let file = directory.join("snapshot.db");
     let other = directory.join("other.db");
@@ -109,13 +116,13 @@ pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Option
     let value = bytes.windows(VALUE.len()).position(|window| window == VALUE).unwrap();
     bytes[value] ^= 1;
     std::fs::write(&other, bytes).unwrap();
-    let odd = match oddity {
+    let divergent = match divergence {
         Divergence::Value => (&other, 5),
         Divergence::FewerRevisions => (&file, 4),
         Divergence::MoreRevisions => (&file, 6),
     };
     let members = cluster(directory, &["a", "b", "odd"]);
-    for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), odd]) {
+    for (options, (file, bump)) in members.iter().zip([(&file, 5), (&file, 5), divergent]) {
         backup::restore(
             file,
             backup::RestoreOptions { skip_hash_check: true, bump_revision: Some(bump) },
@@ -127,7 +134,7 @@ pub async fn with_an_odd_one(directory: &Path, oddity: Divergence) -> Vec<Option
 }
 
 /// Waits for alarms with a non-zero member ID.
-async fn named(member: &Running) -> Vec<pb::AlarmMember> {
+async fn wait_for_member_alarms(member: &Running) -> Vec<pb::AlarmMember> {
     loop {
         let mut alarms = member.alarm(pb::AlarmRequest::default()).await.unwrap();
         // While only two members respond, the alarm cannot identify the corrupt one.
@@ -142,7 +149,7 @@ async fn named(member: &Running) -> Vec<pb::AlarmMember> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn compaction_triggers_corruption_check() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(directory.path(), Divergence::Value).await;
+    let mut members = restore_with_divergent_member(directory.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
@@ -154,13 +161,16 @@ async fn compaction_triggers_corruption_check() {
     running[0].compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let alarm =
         pb::AlarmMember { member_id: running[2].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
-    assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
+    assert_eq!(
+        tokio::time::timeout(TIMEOUT, wait_for_member_alarms(&running[0])).await,
+        Ok(vec![alarm])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_down_during_compaction_is_checked_when_it_returns() {
     let directory = tempfile::tempdir().unwrap();
-    let mut members = with_an_odd_one(directory.path(), Divergence::Value).await;
+    let mut members = restore_with_divergent_member(directory.path(), Divergence::Value).await;
     members.iter_mut().for_each(|options| options.compaction_check_interval = Some(Duration::ZERO));
     let running = start(&members[..2]).await;
     let revision = running[0].put(put("more")).await.unwrap().header.unwrap().revision;
@@ -172,14 +182,17 @@ async fn member_down_during_compaction_is_checked_when_it_returns() {
     let late = start(&members[2..]).await;
     let alarm =
         pb::AlarmMember { member_id: late[0].member_id(), alarm: pb::AlarmType::Corrupt as i32 };
-    assert_eq!(tokio::time::timeout(DEADLINE, named(&running[0])).await, Ok(vec![alarm]));
+    assert_eq!(
+        tokio::time::timeout(TIMEOUT, wait_for_member_alarms(&running[0])).await,
+        Ok(vec![alarm])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn periodic_check_identifies_divergent_member_without_writes() {
-    for oddity in ODDITIES {
+    for divergence in DIVERGENCES {
         let directory = tempfile::tempdir().unwrap();
-        let mut members = with_an_odd_one(directory.path(), oddity).await;
+        let mut members = restore_with_divergent_member(directory.path(), divergence).await;
         members
             .iter_mut()
             .for_each(|options| options.corrupt_check_interval = Duration::from_millis(50));
@@ -189,9 +202,9 @@ async fn periodic_check_identifies_divergent_member_without_writes() {
             alarm: pb::AlarmType::Corrupt as i32,
         };
         assert_eq!(
-            tokio::time::timeout(DEADLINE, named(&running[0])).await,
+            tokio::time::timeout(TIMEOUT, wait_for_member_alarms(&running[0])).await,
             Ok(vec![alarm]),
-            "{oddity:?}"
+            "{divergence:?}"
         );
         assert_eq!(running[0].put(put("more")).await, Err(Error::Corrupt));
     }
@@ -199,14 +212,14 @@ async fn periodic_check_identifies_divergent_member_without_writes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn divergent_member_fails_initial_corrupt_check() {
-    for oddity in ODDITIES {
+    for divergence in DIVERGENCES {
         let directory = tempfile::tempdir().unwrap();
-        let members = with_an_odd_one(directory.path(), oddity).await;
+        let members = restore_with_divergent_member(directory.path(), divergence).await;
         let running = start(&members[..2]).await;
         let started = Service::start(Options { initial_corrupt_check: true, ..members[2].clone() })
             .await
             .map(Running);
-        assert!(matches!(started, Err(StartError::Inconsistent)), "{oddity:?}");
+        assert!(matches!(started, Err(StartError::Inconsistent)), "{divergence:?}");
         running[0].put(put("more")).await.unwrap();
     }
 }

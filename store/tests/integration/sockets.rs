@@ -13,17 +13,17 @@ use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::certificates::certificates;
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
-const DEADLINE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn file(path: &Path, tls: bool) -> EndpointUrl {
+fn unix_url(path: &Path, tls: bool) -> EndpointUrl {
     EndpointUrl { address: Address::File(path.to_owned()), tls }
 }
 
 /// Options for a single member with a TCP peer listener.
-fn alone(directory: &Path, client: EndpointUrl) -> Options {
-    let peer = std::net::SocketAddr::new(own_address(), 2380);
+fn single_member_options(directory: &Path, client: EndpointUrl) -> Options {
+    let peer = std::net::SocketAddr::new(unique_loopback_address(), 2380);
     let mut options = Options::new("a", directory.join("a"), client, peer);
     options.initial_cluster = vec![("a".to_owned(), format!("http://{peer}"))];
     options
@@ -31,7 +31,7 @@ fn alone(directory: &Path, client: EndpointUrl) -> Options {
 
 async fn start(options: Options) -> Running {
     let handle = Running(Service::start(options).await.unwrap());
-    tokio::time::timeout(DEADLINE, handle.ready()).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, handle.ready()).await.unwrap().unwrap();
     handle
 }
 
@@ -54,33 +54,33 @@ async fn connect(path: &Path, authority: &str) -> Channel {
     endpoint.connect_with_connector(connector).await.unwrap()
 }
 
-async fn page(path: &Path, page: &str) -> String {
+async fn http_get(path: &Path, url_path: &str) -> String {
     let mut stream = UnixStream::connect(path).await.unwrap();
     stream
         .write_all(
-            format!("GET {page} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes(),
+            format!("GET {url_path} HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").as_bytes(),
         )
         .await
         .unwrap();
-    let mut answer = String::new();
-    tokio::time::timeout(DEADLINE, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
-    answer
+    let mut response = String::new();
+    tokio::time::timeout(TIMEOUT, stream.read_to_string(&mut response)).await.unwrap().unwrap();
+    response
 }
 
 /// The permission bits that the process's umask allows.
-fn allowed() -> u32 {
+fn umask_permissions() -> u32 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let umask = status.lines().find_map(|line| line.strip_prefix("Umask:")).unwrap();
     0o777 & !u32::from_str_radix(umask.trim(), 8).unwrap()
 }
 
-async fn until_gone(paths: &[&Path]) {
+async fn wait_until_removed(paths: &[&Path]) {
     let gone = async {
         while paths.iter().any(|path| path.exists()) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, gone).await.unwrap();
+    tokio::time::timeout(TIMEOUT, gone).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,17 +91,17 @@ async fn clients_are_served_on_unix_sockets_alongside_tcp() {
     let metrics = directory.path().join("metrics");
     // A member that was killed left its socket behind.
     drop(std::os::unix::net::UnixListener::bind(&first).unwrap());
-    let port = std::net::SocketAddr::new(own_address(), 2379);
-    let mut options = alone(directory.path(), file(&first, false));
+    let port = std::net::SocketAddr::new(unique_loopback_address(), 2379);
+    let mut options = single_member_options(directory.path(), unix_url(&first, false));
     options.listen_client.push(port.into());
-    options.listen_client_http = vec![file(&http, false)];
-    options.listen_metrics = vec![file(&metrics, false)];
+    options.listen_client_http = vec![unix_url(&http, false)];
+    options.listen_metrics = vec![unix_url(&metrics, false)];
     options.advertise_client_urls = vec![format!("unix://{}", first.display())];
     let member = start(options.clone()).await;
     assert_eq!(*member.client_address(), Address::File(first.clone()));
-    let kind = first.symlink_metadata().unwrap();
-    assert!(kind.file_type().is_socket());
-    assert_eq!(kind.mode() & 0o777, allowed());
+    let metadata = first.symlink_metadata().unwrap();
+    assert!(metadata.file_type().is_socket());
+    assert_eq!(metadata.mode() & 0o777, umask_permissions());
 
     for authority in ["localhost", "localhost:2379", "etcd.sock", "localhost:m10"] {
         let mut client = pb::kv_client::KvClient::new(connect(&first, authority).await);
@@ -118,39 +118,39 @@ async fn clients_are_served_on_unix_sockets_alongside_tcp() {
     let members =
         cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
     assert_eq!(members[0].client_ur_ls, options.advertise_client_urls);
-    assert!(page(&http, "/version").await.contains(r#""etcdserver":"3.6"#));
-    assert!(page(&metrics, "/metrics").await.contains("etcd_server_has_leader 1"));
+    assert!(http_get(&http, "/version").await.contains(r#""etcdserver":"3.6"#));
+    assert!(http_get(&metrics, "/metrics").await.contains("etcd_server_has_leader 1"));
 
     member.shutdown().await;
-    until_gone(&[&first, &http, &metrics]).await;
+    wait_until_removed(&[&first, &http, &metrics]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unusable_socket_path_fails_startup_with_actionable_error() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("s");
-    let refusal = |path: PathBuf| {
-        let options = alone(directory.path(), file(&path, false));
+    let start_error = |path: PathBuf| {
+        let options = single_member_options(directory.path(), unix_url(&path, false));
         async {
-            let refused: Result<_, StartError> = Service::start(options).await;
-            format!("{:#}", anyhow::Error::from(refused.err().unwrap()))
+            let rejected: Result<_, StartError> = Service::start(options).await;
+            format!("{:#}", anyhow::Error::from(rejected.err().unwrap()))
         }
     };
     std::fs::write(&path, "precious").unwrap();
     let expected = "cannot listen for clients on";
-    let message = refusal(path.clone()).await;
+    let message = start_error(path.clone()).await;
     assert!(
         message.starts_with(expected) && message.contains("not a socket: move it away"),
         "{message}"
     );
     std::fs::remove_file(&path).unwrap();
     let other = std::os::unix::net::UnixListener::bind(&path).unwrap();
-    let message = refusal(path.clone()).await;
+    let message = start_error(path.clone()).await;
     assert!(message.contains("another process is listening on the socket: stop it"), "{message}");
     drop(other);
-    let message = refusal(directory.path().join("none/s")).await;
+    let message = start_error(directory.path().join("none/s")).await;
     assert!(message.contains("its directory must exist"), "{message}");
-    let message = refusal(directory.path().join("s".repeat(108))).await;
+    let message = start_error(directory.path().join("s".repeat(108))).await;
     assert!(message.contains("at most 107 bytes"), "{message}");
 }
 
@@ -161,16 +161,19 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
         let scheme = if tls { "unixs" } else { "unix" };
         let files = certificates(directory.path(), &["peer", "client"]);
         let names = ["a", "b", "c"];
-        let place = |name: &str, socket: &str| directory.path().join(name).join(socket);
+        let socket_path = |name: &str, socket: &str| directory.path().join(name).join(socket);
         let mut members = Vec::new();
         for name in names {
             std::fs::create_dir(directory.path().join(name)).unwrap();
-            let client = file(&place(name, "client"), false);
-            let peer = file(&place(name, "peer:2380"), false);
+            let client = unix_url(&socket_path(name, "client"), false);
+            let peer = unix_url(&socket_path(name, "peer:2380"), false);
             let mut options =
                 Options::new(name, directory.path().join(name).join("data"), client, peer);
             let url = |name: &str| {
-                (name.to_owned(), format!("{scheme}://{}", place(name, "peer:2380").display()))
+                (
+                    name.to_owned(),
+                    format!("{scheme}://{}", socket_path(name, "peer:2380").display()),
+                )
             };
             options.initial_cluster = names.map(url).to_vec();
             if tls {
@@ -179,30 +182,31 @@ async fn three_members_replicate_over_unix_sockets_with_and_without_tls() {
             members.push(Running(Service::start(options).await.unwrap()));
         }
         for member in &members {
-            tokio::time::timeout(DEADLINE, member.ready()).await.unwrap().unwrap();
+            tokio::time::timeout(TIMEOUT, member.ready()).await.unwrap().unwrap();
             let key = format!("from-{}", member.member_id());
             member.put(put(&key)).await.unwrap();
             for reader in &members {
                 assert_eq!(reader.range(get(&key)).await.unwrap().count, 1);
             }
         }
-        let saver = |scheme: &str, cacert: bool| backup::Client {
-            endpoint: format!("{scheme}://{}", place("a", "client").display()),
+        let backup_client = |scheme: &str, cacert: bool| backup::Client {
+            endpoint: format!("{scheme}://{}", socket_path("a", "client").display()),
             cacert: cacert.then(|| files.ca.clone()).flatten(),
             identity: cacert.then(|| (files.cert.clone(), files.key.clone())),
         };
         let saved = directory.path().join("saved");
-        saver(scheme, tls).save(&saved).await.unwrap();
+        backup_client(scheme, tls).save(&saved).await.unwrap();
         assert!(backup::status(&saved, false).unwrap().total_keys >= 3);
         if tls {
             assert!(
-                saver("unix", true).save(&saved).await.is_err(),
+                backup_client("unix", true).save(&saved).await.is_err(),
                 "a TLS socket rejects plaintext clients"
             );
         }
         for (name, member) in names.iter().zip(&members) {
             member.shutdown().await;
-            until_gone(&[&place(name, "client"), &place(name, "peer:2380")]).await;
+            wait_until_removed(&[&socket_path(name, "client"), &socket_path(name, "peer:2380")])
+                .await;
         }
     }
 }

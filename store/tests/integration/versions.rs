@@ -10,23 +10,23 @@ use kontiki_store::log_version::TooOld;
 use kontiki_store::service::identity::{self, Identity};
 use kontiki_store::{ClusterState, Handle, LogVersion, Options, Service, StartError};
 
-use crate::common::{Running, own_address};
+use crate::common::{Running, unique_loopback_address};
 
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const OLD: LogVersion = LogVersion::FIRST;
 const NEW: LogVersion = LogVersion::NEWEST;
 
-/// The members' addresses. The first `founders` bootstrap the cluster; the others join it.
-struct Plan {
+/// The members' addresses. The first `initial_members` bootstrap the cluster; the others join it.
+struct ClusterPlan {
     directory: tempfile::TempDir,
     addresses: Vec<IpAddr>,
-    founders: usize,
+    initial_members: usize,
 }
 
-impl Plan {
-    fn new(founders: usize, joining: usize) -> Self {
-        let addresses = (0..founders + joining).map(|_| own_address()).collect();
-        Self { directory: tempfile::tempdir().unwrap(), addresses, founders }
+impl ClusterPlan {
+    fn new(initial_members: usize, joining: usize) -> Self {
+        let addresses = (0..initial_members + joining).map(|_| unique_loopback_address()).collect();
+        Self { directory: tempfile::tempdir().unwrap(), addresses, initial_members }
     }
 
     fn url(&self, member: usize) -> String {
@@ -35,13 +35,13 @@ impl Plan {
 
     fn options(&self, member: usize, log_version: LogVersion) -> Options {
         let name = format!("m{member}");
-        let at = |port| SocketAddr::new(self.addresses[member], port);
-        let listed = 0..self.founders.max(member + 1);
+        let address = |port| SocketAddr::new(self.addresses[member], port);
+        let listed = 0..self.initial_members.max(member + 1);
         Options {
             initial_cluster: listed
                 .map(|member| (format!("m{member}"), self.url(member)))
                 .collect(),
-            initial_cluster_state: if member < self.founders {
+            initial_cluster_state: if member < self.initial_members {
                 ClusterState::New
             } else {
                 ClusterState::Existing
@@ -49,7 +49,7 @@ impl Plan {
             flush_entries: 50,
             keep_entries: 10,
             log_version,
-            ..Options::new(&name, self.directory.path().join(&name), at(2379), at(2380))
+            ..Options::new(&name, self.directory.path().join(&name), address(2379), address(2380))
         }
     }
 
@@ -59,7 +59,7 @@ impl Plan {
 
     async fn start(&self, member: usize, version: LogVersion) -> Running {
         let running = self.launch(member, version).await.unwrap();
-        tokio::time::timeout(DEADLINE, running.ready()).await.unwrap().unwrap();
+        tokio::time::timeout(TIMEOUT, running.ready()).await.unwrap().unwrap();
         running
     }
 
@@ -67,30 +67,30 @@ impl Plan {
     /// received no entries.
     async fn add_joined(&self, leader: &Handle) {
         let member_id = leader.member_add(vec![self.url(1)], true, 1).await.unwrap().id;
-        let begin =
+        let identity =
             Identity { cluster_id: leader.header(0).cluster_id, member_id, members: [].into() };
         let data_dir = self.options(1, OLD).data_dir;
         std::fs::create_dir(&data_dir).unwrap();
-        identity::write(&data_dir, &begin).unwrap();
+        identity::write(&data_dir, &identity).unwrap();
     }
 }
 
-async fn until(mut holds: impl AsyncFnMut() -> bool) {
-    let looking = async {
-        while !holds().await {
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    let polling = async {
+        while !condition().await {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(DEADLINE, looking).await.unwrap();
+    tokio::time::timeout(TIMEOUT, polling).await.unwrap();
 }
 
 async fn put(member: &Handle, key: &str) {
     let request = pb::PutRequest { key: key.to_owned().into(), ..Default::default() };
-    until(async || member.put(request.clone()).await.is_ok()).await;
+    wait_until(async || member.put(request.clone()).await.is_ok()).await;
 }
 
 /// Writes a key through each member and checks that every member reads all of them.
-async fn work_together(members: &[Running], round: usize) {
+async fn assert_replicates(members: &[Running], round: usize) {
     for (number, member) in members.iter().enumerate() {
         put(member, &format!("{round}/{number}")).await;
     }
@@ -100,8 +100,8 @@ async fn work_together(members: &[Running], round: usize) {
         ..Default::default()
     };
     for member in members {
-        until(async || {
-            member.range(all.clone()).await.is_ok_and(|found| found.kvs.len() == members.len())
+        wait_until(async || {
+            member.range(all.clone()).await.is_ok_and(|fetched| fetched.kvs.len() == members.len())
         })
         .await;
     }
@@ -109,9 +109,9 @@ async fn work_together(members: &[Running], round: usize) {
 
 /// Writes until the current log entries are purged, so that a member that lacks them needs a
 /// snapshot.
-async fn outlive_log(leader: &Handle) {
+async fn write_until_log_is_purged(leader: &Handle) {
     let applied = leader.status().await.unwrap().raft_applied_index;
-    until(async || {
+    wait_until(async || {
         put(leader, "filler").await;
         leader.first_log_index().unwrap() > applied
     })
@@ -120,11 +120,11 @@ async fn outlive_log(leader: &Handle) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_upgrade_raises_cluster_version_after_last_member() {
-    let plan = Plan::new(3, 0);
+    let plan = ClusterPlan::new(3, 0);
     let (a, b, c) = tokio::join!(plan.start(0, OLD), plan.start(1, OLD), plan.start(2, OLD));
     let mut members = vec![a, b, c];
     for upgraded in 0..3 {
-        work_together(&members, upgraded).await;
+        assert_replicates(&members, upgraded).await;
         assert!(
             members.iter().all(|member| member.log_version() == OLD),
             "with {upgraded} of three upgraded"
@@ -132,14 +132,14 @@ async fn rolling_upgrade_raises_cluster_version_after_last_member() {
         drop(members.remove(upgraded));
         members.insert(upgraded, plan.start(upgraded, NEW).await);
     }
-    until(async || members.iter().all(|member| member.log_version() == NEW)).await;
-    work_together(&members, 3).await;
+    wait_until(async || members.iter().all(|member| member.log_version() == NEW)).await;
+    assert_replicates(&members, 3).await;
 }
 
 /// A sole voter has checked the members' versions by the time it is ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn learner_blocks_version_upgrade_while_unstarted_outdated_or_unreachable() {
-    let plan = Plan::new(1, 1);
+    let plan = ClusterPlan::new(1, 1);
     plan.start(0, OLD).await.member_add(vec![plan.url(1)], true, 1).await.unwrap();
     let voter = plan.start(0, NEW).await;
     assert_eq!(voter.log_version(), OLD, "the learner has not started");
@@ -157,26 +157,29 @@ async fn learner_blocks_version_upgrade_while_unstarted_outdated_or_unreachable(
     let voter = plan.start(0, NEW).await;
     assert_eq!(voter.log_version(), OLD, "the stopped learner could restart with the old build");
     let learner = plan.start(1, NEW).await;
-    until(async || voter.log_version() == NEW && learner.log_version() == NEW).await;
+    wait_until(async || voter.log_version() == NEW && learner.log_version() == NEW).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn log_version_persists_and_older_member_cannot_join_or_start() {
-    let plan = Plan::new(1, 1);
+    let plan = ClusterPlan::new(1, 1);
     let leader = plan.start(0, NEW).await;
-    outlive_log(&leader).await;
+    write_until_log_is_purged(&leader).await;
     leader.member_add(vec![plan.url(1)], true, 1).await.unwrap();
     let too_old = TooOld::Version { cluster: NEW.number(), own: OLD.number() };
-    let refused = plan.launch(1, OLD).await.err();
+    let rejected = plan.launch(1, OLD).await.err();
     assert!(
-        matches!(&refused, Some(StartError::Refused(why)) if *why == too_old.to_string()),
-        "{refused:?}"
+        matches!(&rejected, Some(StartError::Refused(reason)) if *reason == too_old.to_string()),
+        "{rejected:?}"
     );
     assert_eq!(plan.start(1, NEW).await.log_version(), NEW);
     drop(leader);
     for member in 0..2 {
-        let refused = plan.launch(member, OLD).await.err();
-        assert!(matches!(refused, Some(StartError::TooOld(why)) if why == too_old), "{refused:?}");
+        let rejected = plan.launch(member, OLD).await.err();
+        assert!(
+            matches!(rejected, Some(StartError::TooOld(reason)) if reason == too_old),
+            "{rejected:?}"
+        );
         assert_eq!(plan.launch(member, NEW).await.unwrap().log_version(), NEW);
     }
 }
@@ -184,15 +187,15 @@ async fn log_version_persists_and_older_member_cannot_join_or_start() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_too_old_for_entry_or_snapshot_stops_and_resumes_after_upgrade() {
     for by_snapshot in [false, true] {
-        let plan = Plan::new(1, 1);
+        let plan = ClusterPlan::new(1, 1);
         let leader = plan.start(0, NEW).await;
         put(&leader, "after").await;
         if by_snapshot {
-            outlive_log(&leader).await;
+            write_until_log_is_purged(&leader).await;
         }
         plan.add_joined(&leader).await;
         let old = plan.launch(1, OLD).await.unwrap();
-        tokio::time::timeout(DEADLINE, old.failed())
+        tokio::time::timeout(TIMEOUT, old.failed())
             .await
             .expect("a member that is too old goes on");
         assert_eq!((old.log_version(), old.revision()), (OLD, 1));

@@ -20,38 +20,38 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-use crate::common::{Running, own_address};
-use crate::single_member::within;
+use crate::common::{Running, unique_loopback_address};
+use crate::single_member::with_timeout;
 
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
 }
 
 impl Stream {
     /// Opens a stream and creates the watches, with IDs 0, 1 and so on.
-    async fn of(member: &Running, watches: Vec<pb::WatchCreateRequest>) -> Self {
-        Self::over(crate::single_member::channel(member).await, watches).await
+    async fn open(member: &Running, watches: Vec<pb::WatchCreateRequest>) -> Self {
+        Self::with_channel(crate::single_member::channel(member).await, watches).await
     }
 
-    async fn over(channel: Channel, watches: Vec<pb::WatchCreateRequest>) -> Self {
+    async fn with_channel(channel: Channel, watches: Vec<pb::WatchCreateRequest>) -> Self {
         let (requests, receiver) = mpsc::channel(16);
         let mut client = WatchClient::new(channel);
-        let answers = client.watch(ReceiverStream::new(receiver)).await.unwrap().into_inner();
-        let mut stream = Self { requests, answers };
+        let responses = client.watch(ReceiverStream::new(receiver)).await.unwrap().into_inner();
+        let mut stream = Self { requests, responses };
         for watch in watches {
-            stream.ask(RequestUnion::CreateRequest(watch));
+            stream.send(RequestUnion::CreateRequest(watch));
             assert!(stream.next().await.created);
         }
         stream
     }
 
-    fn ask(&self, request: RequestUnion) {
+    fn send(&self, request: RequestUnion) {
         self.requests.try_send(pb::WatchRequest { request_union: Some(request) }).unwrap();
     }
 
     async fn next(&mut self) -> pb::WatchResponse {
-        within(self.answers.message()).await.unwrap().unwrap()
+        with_timeout(self.responses.message()).await.unwrap().unwrap()
     }
 }
 
@@ -81,8 +81,8 @@ async fn delete(member: &Handle, key: &str, range_end: &str) -> i64 {
     member.delete_range(request).await.unwrap().header.unwrap().revision
 }
 
-fn revisions(answer: &pb::WatchResponse) -> Vec<i64> {
-    answer.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
+fn revisions(response: &pb::WatchResponse) -> Vec<i64> {
+    response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect()
 }
 
 /// Each watch must receive its events once and in order, and no progress notification may precede
@@ -97,9 +97,9 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
     let single = (0..20).map(|number| (format!("k/{number}"), String::new()));
     let wide = [("k/1", "k/2"), ("k/15", "k/3"), ("k/", "k0"), ("other", "")]
         .map(|(key, end)| (key.to_owned(), end.to_owned()));
-    let wanted: Vec<_> = single.chain(wide).collect();
+    let ranges: Vec<_> = single.chain(wide).collect();
     let mut stream =
-        Stream::of(&member, wanted.iter().map(|(key, end)| watch(key, end)).collect()).await;
+        Stream::open(&member, ranges.iter().map(|(key, end)| watch(key, end)).collect()).await;
     let last = member.revision() + (WRITERS * PUTS) as i64;
     let writing = futures::future::join_all((0..WRITERS).map(async |writer| {
         let mut written = Vec::new();
@@ -111,28 +111,32 @@ async fn watch_receives_its_events_before_progress_that_covers_them() {
         written
     }));
     let listening = async {
-        let mut received = vec![Vec::new(); wanted.len()];
+        let mut received = vec![Vec::new(); ranges.len()];
         let mut progress = 0;
-        stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         while progress < last {
-            let answer = stream.next().await;
-            if let Ok(id) = usize::try_from(answer.watch_id) {
-                assert!(revisions(&answer)[0] > progress, "{answer:?} after progress {progress}");
-                received[id].extend(revisions(&answer));
+            let response = stream.next().await;
+            if let Ok(id) = usize::try_from(response.watch_id) {
+                assert!(
+                    revisions(&response)[0] > progress,
+                    "{response:?} after progress {progress}"
+                );
+                received[id].extend(revisions(&response));
             } else {
-                progress = answer.header.unwrap().revision;
-                stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+                progress = response.header.unwrap().revision;
+                stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
             }
         }
         received
     };
     let (written, received) = tokio::join!(writing, listening);
     let written: BTreeMap<i64, String> = written.into_iter().flatten().collect();
-    for ((start, end), received) in wanted.iter().zip(received) {
-        let own = written.iter().filter(|(_, key)| *key == start || (start..end).contains(key));
+    for ((start, end), received) in ranges.iter().zip(received) {
+        let matching =
+            written.iter().filter(|(_, key)| *key == start || (start..end).contains(key));
         assert_eq!(
             received,
-            own.map(|(revision, _)| *revision).collect::<Vec<_>>(),
+            matching.map(|(revision, _)| *revision).collect::<Vec<_>>(),
             "{start} to {end}"
         );
     }
@@ -143,29 +147,29 @@ async fn idle_watch_survives_compaction_of_unrelated_history() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
     let notified = pb::WatchCreateRequest { progress_notify: true, ..watch("quiet", "") };
-    let mut stream = Stream::of(&member, vec![notified]).await;
+    let mut stream = Stream::open(&member, vec![notified]).await;
     // Exceed the in-memory history.
     for number in 0..8 {
         put(&member, &format!("loud/{number}"), 1 << 20).await;
     }
     let revision = member.revision();
     member.compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
-    within(async { while stream.next().await.header.unwrap().revision < revision {} }).await;
+    with_timeout(async { while stream.next().await.header.unwrap().revision < revision {} }).await;
     let written = put(&member, "quiet", 1).await;
     loop {
-        let answer = stream.next().await;
-        if !answer.events.is_empty() {
-            return assert_eq!(revisions(&answer), [written]);
+        let response = stream.next().await;
+        if !response.events.is_empty() {
+            return assert_eq!(revisions(&response), [written]);
         }
         assert!(
-            !answer.canceled && answer.header.as_ref().unwrap().revision < written,
-            "{answer:?}"
+            !response.canceled && response.header.as_ref().unwrap().revision < written,
+            "{response:?}"
         );
     }
 }
 
 /// Whether events are pending because a stream's buffer is full.
-fn is_starved(member: &Handle) -> bool {
+fn has_pending_events(member: &Handle) -> bool {
     let mut registry = prometheus_client::registry::Registry::default();
     let mut text = String::new();
     member.register_metrics(&mut registry);
@@ -185,36 +189,42 @@ async fn stalled_watch_receives_all_events_or_a_compaction_error() {
     for (bytes, is_in_memory) in [(64 << 10, true), (256 << 10, false)] {
         let directory = tempfile::tempdir().unwrap();
         let member = crate::single_member::member(&directory).await;
-        let narrow = Channel::from_shared(format!("http://{}", member.client_address()))
+        let small_window = Channel::from_shared(format!("http://{}", member.client_address()))
             .unwrap()
             .initial_stream_window_size(1 << 16);
-        let mut stream =
-            Stream::over(within(narrow.connect()).await.unwrap(), vec![watch("key", "")]).await;
-        let mut near = member.watch(watch("key", "")).await.unwrap();
+        let mut stream = Stream::with_channel(
+            with_timeout(small_window.connect()).await.unwrap(),
+            vec![watch("key", "")],
+        )
+        .await;
+        let mut in_process = member.watch(watch("key", "")).await.unwrap();
         let first = member.revision() + 1;
         let last = member.revision() + PUTS;
         for _ in 0..PUTS {
             put(&member, "key", bytes).await;
         }
-        within(async {
-            while !is_starved(&member) || near.capacity() > 0 {
+        with_timeout(async {
+            while !has_pending_events(&member) || in_process.capacity() > 0 {
                 tokio::task::yield_now().await;
             }
         })
         .await;
         member.compact(pb::CompactionRequest { revision: last, physical: true }).await.unwrap();
-        for is_near in [false, true] {
+        for is_in_process in [false, true] {
             let mut next = first;
             let mut compacted = 0;
             while next <= last && compacted == 0 {
-                let answer =
-                    if is_near { within(near.recv()).await.unwrap() } else { stream.next().await };
-                for revision in revisions(&answer) {
+                let response = if is_in_process {
+                    with_timeout(in_process.recv()).await.unwrap()
+                } else {
+                    stream.next().await
+                };
+                for revision in revisions(&response) {
                     assert_eq!(revision, next, "an event was skipped");
                     next += 1;
                 }
-                compacted = answer.compact_revision;
-                assert_eq!(answer.canceled, compacted > 0);
+                compacted = response.compact_revision;
+                assert_eq!(response.canceled, compacted > 0);
             }
             assert_eq!(
                 compacted,
@@ -230,39 +240,44 @@ async fn idle_watch_keeps_its_id_and_start_revision_until_canceled() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
     let later = pb::WatchCreateRequest { start_revision: member.revision() + 3, ..watch("a", "") };
-    let mut stream = Stream::of(&member, vec![later, watch("b", "")]).await;
-    stream
-        .ask(RequestUnion::CreateRequest(pb::WatchCreateRequest { watch_id: 1, ..watch("c", "") }));
+    let mut stream = Stream::open(&member, vec![later, watch("b", "")]).await;
+    stream.send(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+        watch_id: 1,
+        ..watch("c", "")
+    }));
     assert_eq!(
         stream.next().await.cancel_reason,
         "mvcc: duplicate watch ID provided on the WatchStream"
     );
-    stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
+    stream.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 1 }));
     assert!(stream.next().await.canceled);
     let written =
         [put(&member, "a", 1).await, put(&member, "b", 1).await, put(&member, "a", 1).await];
-    let answer = stream.next().await;
-    assert_eq!((answer.watch_id, revisions(&answer)), (0, vec![written[2]]));
+    let response = stream.next().await;
+    assert_eq!((response.watch_id, revisions(&response)), (0, vec![written[2]]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_gets_requested_id_or_next_free_one() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let mut stream = Stream::of(&member, vec![]).await;
-    for (watch_id, key, given) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
-        stream.ask(RequestUnion::CreateRequest(pb::WatchCreateRequest {
+    let mut stream = Stream::open(&member, vec![]).await;
+    for (watch_id, key, expected_id) in [(1, "a", 1), (0, "b", 0), (0, "c", 2), (70, "d", 70)] {
+        stream.send(RequestUnion::CreateRequest(pb::WatchCreateRequest {
             watch_id,
             ..watch(key, "")
         }));
-        let begun = stream.next().await;
-        assert_eq!((begun.created, begun.canceled, begun.watch_id), (true, false, given));
+        let created = stream.next().await;
+        assert_eq!(
+            (created.created, created.canceled, created.watch_id),
+            (true, false, expected_id)
+        );
         let written = put(&member, key, 1).await;
-        let answer = stream.next().await;
-        assert_eq!((answer.watch_id, revisions(&answer)), (given, vec![written]));
+        let response = stream.next().await;
+        assert_eq!((response.watch_id, revisions(&response)), (expected_id, vec![written]));
     }
     for watch_id in [5, 70] {
-        stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
+        stream.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
     }
     let ended = stream.next().await;
     assert_eq!(
@@ -277,26 +292,26 @@ async fn watch_honors_event_filters_and_prev_kv() {
     use EventType::{Delete, Put};
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let made = put(&member, "k", 1).await;
+    let created = put(&member, "k", 1).await;
     let changed = put(&member, "k", 2).await;
     let removed = delete(&member, "k", "").await;
-    let again = put(&member, "k", 3).await;
+    let recreated = put(&member, "k", 3).await;
     // Each expected event is (type, revision, length of the previous value).
     let check = async |filter: Option<FilterType>,
                        prev_kv: bool,
                        expected: &[(EventType, i64, Option<usize>)]| {
         let filters = filter.into_iter().map(i32::from).collect();
-        let wanted =
-            pb::WatchCreateRequest { start_revision: made, filters, prev_kv, ..watch("k", "") };
-        let mut stream = Stream::of(&member, vec![wanted]).await;
-        stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+        let watch_request =
+            pb::WatchCreateRequest { start_revision: created, filters, prev_kv, ..watch("k", "") };
+        let mut stream = Stream::open(&member, vec![watch_request]).await;
+        stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
         let mut received = Vec::new();
         loop {
-            let answer = stream.next().await;
-            if answer.watch_id == -1 {
+            let response = stream.next().await;
+            if response.watch_id == -1 {
                 break;
             }
-            for event in answer.events {
+            for event in response.events {
                 received.push((
                     event.r#type(),
                     event.kv.unwrap().mod_revision,
@@ -309,13 +324,18 @@ async fn watch_honors_event_filters_and_prev_kv() {
     check(
         None,
         false,
-        &[(Put, made, None), (Put, changed, None), (Delete, removed, None), (Put, again, None)],
+        &[
+            (Put, created, None),
+            (Put, changed, None),
+            (Delete, removed, None),
+            (Put, recreated, None),
+        ],
     )
     .await;
     check(
         Some(FilterType::Nodelete),
         true,
-        &[(Put, made, None), (Put, changed, Some(1)), (Put, again, None)],
+        &[(Put, created, None), (Put, changed, Some(1)), (Put, recreated, None)],
     )
     .await;
     check(Some(FilterType::Noput), true, &[(Delete, removed, Some(2))]).await;
@@ -332,46 +352,46 @@ async fn large_revision_is_fragmented_only_on_request() {
     for number in 0..5 {
         put(&member, &format!("k/{number}"), 350 << 10).await;
     }
-    let wanted =
+    let watch_request =
         |fragment| vec![pb::WatchCreateRequest { fragment, prev_kv: true, ..watch("k/", "k0") }];
-    let mut in_parts = Stream::of(&member, wanted(true)).await;
-    let mut whole = Stream::of(&member, wanted(false)).await;
+    let mut fragmented = Stream::open(&member, watch_request(true)).await;
+    let mut unfragmented = Stream::open(&member, watch_request(false)).await;
     let removed = delete(&member, "k/", "k0").await;
     let mut events = Vec::new();
     for (fragment, count) in [(true, 2), (true, 2), (false, 1)] {
-        let part = in_parts.next().await;
-        assert_eq!((part.fragment, revisions(&part)), (fragment, vec![removed; count]));
-        events.extend(part.events);
+        let chunk = fragmented.next().await;
+        assert_eq!((chunk.fragment, revisions(&chunk)), (fragment, vec![removed; count]));
+        events.extend(chunk.events);
     }
-    let answer = whole.next().await;
-    assert!(!answer.fragment && answer.events == events);
+    let response = unfragmented.next().await;
+    assert!(!response.fragment && response.events == events);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let gone = put(&member, "k", 1).await;
+    let compacted = put(&member, "k", 1).await;
     let revision = put(&member, "k", 1).await;
     member.compact(pb::CompactionRequest { revision, physical: false }).await.unwrap();
     let from = |start_revision| pb::WatchCreateRequest { start_revision, ..watch("k", "") };
-    let mut stream = Stream::of(&member, vec![from(gone)]).await;
+    let mut stream = Stream::open(&member, vec![from(compacted)]).await;
     let ended = stream.next().await;
     assert_eq!(
         (ended.canceled, ended.watch_id, ended.compact_revision, ended.cancel_reason.as_str()),
         (true, 0, revision, "")
     );
-    for (wanted, reason) in [
+    for (watch_request, reason) in [
         (from(-1), "etcdserver: mvcc: required revision has been compacted"),
         (watch("b", "a"), "mvcc: watcher range is empty"),
         (watch("a", "a"), "mvcc: watcher range is empty"),
     ] {
-        stream.ask(RequestUnion::CreateRequest(wanted));
-        let refused = stream.next().await;
-        assert_eq!((refused.created, refused.canceled, refused.watch_id), (true, true, -1));
-        assert_eq!(refused.cancel_reason, reason);
+        stream.send(RequestUnion::CreateRequest(watch_request));
+        let rejected = stream.next().await;
+        assert_eq!((rejected.created, rejected.canceled, rejected.watch_id), (true, true, -1));
+        assert_eq!(rejected.cancel_reason, reason);
     }
-    stream.ask(RequestUnion::CreateRequest(from(revision)));
+    stream.send(RequestUnion::CreateRequest(from(revision)));
     assert!(stream.next().await.created);
     assert_eq!(revisions(&stream.next().await), [revision]);
 }
@@ -380,20 +400,22 @@ async fn invalid_watch_is_rejected_with_reason_and_stream_stays_open() {
 async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member(&directory).await;
-    let mut stream =
-        Stream::of(&member, (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect())
-            .await;
-    stream.ask(RequestUnion::CreateRequest(watch("more", "")));
-    let refused = stream.next().await;
+    let mut stream = Stream::open(
+        &member,
+        (0..10_000).map(|number| watch(&format!("k/{number}"), "")).collect(),
+    )
+    .await;
+    stream.send(RequestUnion::CreateRequest(watch("more", "")));
+    let rejected = stream.next().await;
     assert_eq!(
-        (refused.canceled, refused.cancel_reason.as_str()),
+        (rejected.canceled, rejected.cancel_reason.as_str()),
         (true, "too many watches on one stream: the limit is 10000")
     );
-    stream.ask(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
+    stream.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(stream.next().await.canceled);
-    stream.ask(RequestUnion::CreateRequest(watch("more", "")));
-    let begun = stream.next().await;
-    assert!(begun.created && !begun.canceled, "{begun:?}");
+    stream.send(RequestUnion::CreateRequest(watch("more", "")));
+    let created = stream.next().await;
+    assert!(created.created && !created.canceled, "{created:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -403,7 +425,7 @@ async fn zero_progress_interval_uses_the_default() {
         options.watch_progress_interval = Duration::ZERO
     })
     .await;
-    let mut stream = Stream::of(
+    let mut stream = Stream::open(
         &member,
         vec![pb::WatchCreateRequest { progress_notify: true, ..watch("k", "") }],
     )
@@ -422,30 +444,30 @@ async fn progress_notification_never_rewinds_watch_before_its_start() {
         options.watch_progress_interval = Duration::from_millis(100)
     })
     .await;
-    let known = member.revision() + 2;
+    let last_seen = member.revision() + 2;
     let from = |start_revision| pb::WatchCreateRequest {
         start_revision,
         progress_notify: true,
         ..watch("quiet", "")
     };
-    let mut stream = Stream::of(&member, vec![from(known + 1), from(0)]).await;
-    stream.ask(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
+    let mut stream = Stream::open(&member, vec![from(last_seen + 1), from(0)]).await;
+    stream.send(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
     for _ in 0..3 {
         assert_eq!(stream.next().await.watch_id, 1);
     }
     put(&member, "other", 1).await;
     put(&member, "other", 1).await;
     loop {
-        let note = stream.next().await;
-        if note.watch_id == 0 {
-            return assert_eq!(note.header.unwrap().revision, known);
+        let notification = stream.next().await;
+        if notification.watch_id == 0 {
+            return assert_eq!(notification.header.unwrap().revision, last_seen);
         }
     }
 }
 
 /// Starts two members, both of which are needed for a quorum.
-async fn pair(directory: &tempfile::TempDir) -> (Running, Running) {
-    let places = ["a", "b"].map(|name| (name, own_address()));
+async fn start_two_members(directory: &tempfile::TempDir) -> (Running, Running) {
+    let addresses = ["a", "b"].map(|name| (name, unique_loopback_address()));
     let start = async |(name, ip): (&str, std::net::IpAddr)| {
         let mut options = Options::new(
             name,
@@ -453,36 +475,36 @@ async fn pair(directory: &tempfile::TempDir) -> (Running, Running) {
             SocketAddr::new(ip, 2379),
             SocketAddr::new(ip, 2380),
         );
-        options.initial_cluster = places
+        options.initial_cluster = addresses
             .iter()
             .map(|(name, ip)| ((*name).to_owned(), format!("http://{ip}:2380")))
             .collect();
         Running(Service::start(options).await.unwrap())
     };
-    let first = Box::pin(start(places[0])).await;
-    let second = Box::pin(start(places[1])).await;
-    within(first.ready()).await.unwrap();
-    within(second.ready()).await.unwrap();
+    let first = Box::pin(start(addresses[0])).await;
+    let second = Box::pin(start(addresses[1])).await;
+    with_timeout(first.ready()).await.unwrap();
+    with_timeout(second.ready()).await.unwrap();
     (first, second)
 }
 
-fn with_leader<T>(message: T) -> Request<T> {
+fn require_leader<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     request
 }
 
 /// Retries while the member has no leader: on a busy machine an election can occur at any time.
-async fn admitted<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
-    let calling = async {
+async fn retry_without_leader<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> T {
+    let retrying = async {
         loop {
             match call().await {
-                Ok(answer) => return answer,
+                Ok(response) => return response,
                 Err(status) => assert_eq!(status.message(), "etcdserver: no leader"),
             }
         }
     };
-    within(Box::pin(calling)).await
+    with_timeout(Box::pin(retrying)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -491,33 +513,36 @@ async fn require_leader_requests_fail_on_member_without_quorum() {
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
     };
     let directory = tempfile::tempdir().unwrap();
-    let (member, other) = pair(&directory).await;
-    let way = crate::single_member::channel(&member).await;
-    let mut patient = Stream::of(&member, vec![]).await;
-    let mut watches = WatchClient::new(way.clone());
-    let silence = futures::stream::pending::<pb::WatchRequest>;
+    let (member, other) = start_two_members(&directory).await;
+    let channel = crate::single_member::channel(&member).await;
+    let mut tolerant = Stream::open(&member, vec![]).await;
+    let mut watches = WatchClient::new(channel.clone());
+    let no_requests = futures::stream::pending::<pb::WatchRequest>;
     let mut events =
-        admitted(async || watches.watch(with_leader(silence())).await).await.into_inner();
-    let mut leases = LeaseClient::new(way.clone());
+        retry_without_leader(async || watches.watch(require_leader(no_requests())).await)
+            .await
+            .into_inner();
+    let mut leases = LeaseClient::new(channel.clone());
     let renewing = async || {
         let (renewals, receiver) = mpsc::channel::<pb::LeaseKeepAliveRequest>(1);
-        let answers = leases.lease_keep_alive(with_leader(ReceiverStream::new(receiver))).await;
-        answers.map(|answers| (renewals, answers.into_inner()))
+        let responses =
+            leases.lease_keep_alive(require_leader(ReceiverStream::new(receiver))).await;
+        responses.map(|responses| (renewals, responses.into_inner()))
     };
-    let (renewals, mut renewed) = admitted(renewing).await;
+    let (renewals, mut renewed) = retry_without_leader(renewing).await;
     drop(other);
     // Keep a renewal in flight while the leader is lost.
     let ended = loop {
         renewals.try_send(pb::LeaseKeepAliveRequest { id: 7 }).ok();
-        if let Err(status) = within(renewed.message()).await.map(Option::unwrap) {
+        if let Err(status) = with_timeout(renewed.message()).await.map(Option::unwrap) {
             break status;
         }
     };
     is_no_leader(ended);
-    is_no_leader(within(events.message()).await.unwrap_err());
-    is_no_leader(watches.watch(with_leader(silence())).await.map(drop).unwrap_err());
+    is_no_leader(with_timeout(events.message()).await.unwrap_err());
+    is_no_leader(watches.watch(require_leader(no_requests())).await.map(drop).unwrap_err());
     let read = pb::RangeRequest { key: "k".into(), serializable: true, ..Default::default() };
-    is_no_leader(KvClient::new(way).range(with_leader(read)).await.unwrap_err());
-    patient.ask(RequestUnion::CreateRequest(watch("k", "")));
-    assert!(patient.next().await.created, "a stream that does not require a leader stays open");
+    is_no_leader(KvClient::new(channel).range(require_leader(read)).await.unwrap_err());
+    tolerant.send(RequestUnion::CreateRequest(watch("k", "")));
+    assert!(tolerant.next().await.created, "a stream that does not require a leader stays open");
 }

@@ -11,16 +11,20 @@ use crate::check::watch::States;
 use crate::history::Entry;
 
 /// Runs all checker tests.
-pub fn all() {
+pub fn run_all() {
     wrong_or_wrongly_rejected_historical_read_is_detected();
     different_partial_or_missing_hash_is_detected();
     lagging_or_stopped_members_have_not_converged();
 }
 
 fn wrong_or_wrongly_rejected_historical_read_is_detected() {
-    let holding =
-        |value| Some(BTreeMap::from([(0, Entry { value, created: 2, modified: 2, version: 1 })]));
-    let states = States::from([(2, holding(7)), (3, holding(7))]);
+    let state_with = |value| {
+        Some(BTreeMap::from([(
+            0,
+            Entry { value, create_revision: 2, mod_revision: 2, version: 1 },
+        )]))
+    };
+    let states = States::from([(2, state_with(7)), (3, state_with(7))]);
     let passes = |revision, found| {
         historical_reads::check(
             &Past { reads: vec![HistoricalRead { revision, found }], compacted: 3 },
@@ -28,21 +32,23 @@ fn wrong_or_wrongly_rejected_historical_read_is_detected() {
         )
         .is_ok()
     };
-    assert!(passes(3, holding(7)));
+    assert!(passes(3, state_with(7)));
     assert!(passes(2, None), "revision 2 is compacted");
-    assert!(!passes(3, holding(8)), "the value is wrong");
+    assert!(!passes(3, state_with(8)), "the value is wrong");
     assert!(!passes(3, Some(BTreeMap::new())), "a key is missing");
     assert!(!passes(3, None), "the compacted revision itself must be readable");
 }
 
 fn different_partial_or_missing_hash_is_detected() {
-    let hashed = |hash, hash_revision| {
+    let hash_response = |hash, hash_revision| {
         Some(pb::HashKvResponse { hash, hash_revision, ..Default::default() })
     };
-    let passes = |third| convergence::check_hashes(&[hashed(1, 9), hashed(1, 9), third], 9).is_ok();
-    assert!(passes(hashed(1, 9)));
-    assert!(!passes(hashed(2, 9)), "one hash differs");
-    assert!(!passes(hashed(1, 8)), "one hash omits the last revision");
+    let passes = |third| {
+        convergence::check_hashes(&[hash_response(1, 9), hash_response(1, 9), third], 9).is_ok()
+    };
+    assert!(passes(hash_response(1, 9)));
+    assert!(!passes(hash_response(2, 9)), "one hash differs");
+    assert!(!passes(hash_response(1, 8)), "one hash omits the last revision");
     assert!(!passes(None), "one member did not respond");
 }
 

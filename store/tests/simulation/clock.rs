@@ -14,7 +14,7 @@ use nix::libc;
 
 /// The clock's value at the start of the simulation: one hour, so that subtracting durations cannot
 /// go below zero.
-const BEGIN_MS: u64 = 3_600_000;
+const START_MS: u64 = 3_600_000;
 
 thread_local! {
     static NOW_MS: Cell<Option<u64>> = const { Cell::new(None) };
@@ -23,7 +23,7 @@ thread_local! {
 
 /// Sets this thread's clocks to `now_ms` after the start of the simulation.
 pub fn set(now_ms: u64) {
-    NOW_MS.with(|now| now.set(Some(BEGIN_MS + now_ms)));
+    NOW_MS.with(|now| now.set(Some(START_MS + now_ms)));
 }
 
 /// Offsets this thread's wall clock (`CLOCK_REALTIME`) by `ahead`; other clocks are unaffected.
@@ -43,20 +43,20 @@ pub unsafe extern "C" fn clock_gettime(
     time: *mut libc::timespec,
 ) -> libc::c_int {
     // CPU-time clocks are not simulated.
-    let tells_time =
+    let is_simulated =
         !matches!(clock, libc::CLOCK_PROCESS_CPUTIME_ID | libc::CLOCK_THREAD_CPUTIME_ID);
-    let now = if tells_time { NOW_MS.with(Cell::get) } else { None };
+    let now = if is_simulated { NOW_MS.with(Cell::get) } else { None };
     let Some(now) = now else {
         // SAFETY: the caller's arguments are forwarded unchanged to the equivalent system call.
-        let answer = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
-        return libc::c_int::try_from(answer).unwrap_or(-1);
+        let result = unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) };
+        return libc::c_int::try_from(result).unwrap_or(-1);
     };
     let now = if clock == libc::CLOCK_REALTIME { now + AHEAD_MS.get() } else { now };
-    let part = |number: u64| libc::c_long::try_from(number).unwrap_or(libc::c_long::MAX);
+    let to_long = |number: u64| libc::c_long::try_from(number).unwrap_or(libc::c_long::MAX);
     let seconds = libc::time_t::try_from(now / 1000).unwrap_or(libc::time_t::MAX);
     // SAFETY: the caller guarantees that `time` is valid for writes.
     unsafe {
-        time.write(libc::timespec { tv_sec: seconds, tv_nsec: part(now % 1000 * 1_000_000) })
+        time.write(libc::timespec { tv_sec: seconds, tv_nsec: to_long(now % 1000 * 1_000_000) })
     };
     0
 }

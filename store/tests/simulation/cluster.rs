@@ -10,7 +10,7 @@ use kontiki_store::kv::Kv;
 use kontiki_store::{Handle, Options};
 use parking_lot::Mutex;
 
-use crate::disk::{Disk, Speed};
+use crate::disk::{Disk, DiskLatency};
 use crate::member::Member;
 use crate::network::{Latency, Network, host};
 use crate::trace::Trace;
@@ -20,12 +20,12 @@ use crate::{clock, entropy};
 /// Timeout of each wait, in simulation steps of 1 ms.
 const STEPS_MAX: u64 = 30_000;
 
-/// Options for member `number` of a cluster of `many`.
-pub fn options(number: usize, many: usize, change: fn(&mut Options)) -> Options {
-    let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-    let mut options = Options::new(&host(number), "".into(), nowhere, nowhere);
+/// Options for member `number` of a cluster of `count`.
+pub fn options(number: usize, count: usize, change: fn(&mut Options)) -> Options {
+    let any_address = SocketAddr::from(([0, 0, 0, 0], 0));
+    let mut options = Options::new(&host(number), "".into(), any_address, any_address);
     options.initial_cluster =
-        (0..many).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
+        (0..count).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
     options.rocksdb_bytes = 1 << 20;
     change(&mut options);
     options
@@ -40,19 +40,19 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts `many` members, waits for a leader and runs for another second.
-    pub fn start(root: &Path, many: usize, change: fn(&mut Options)) -> Result<Self, String> {
+    /// Starts `count` members, waits for a leader and runs for another second.
+    pub fn start(root: &Path, count: usize, change: fn(&mut Options)) -> Result<Self, String> {
         clock::set(0);
         let trace = Arc::new(Trace::default());
-        let network = Network::new(SEED, Latency { least_ms: 1, spread_ms: 0 }, trace.clone());
+        let network = Network::new(SEED, Latency { min_ms: 1, jitter_ms: 0 }, trace.clone());
         let mut members = vec![];
         let mut all_options = vec![];
-        for number in 0..many {
-            let options = options(number, many, change);
+        for number in 0..count {
+            let options = options(number, count, change);
             all_options.push(options.clone());
             let mut member = Member::new(
                 number,
-                Disk::new(Speed { sync_ms: 0 }, entropy::generator(SEED, 0)),
+                Disk::new(DiskLatency { sync_ms: 0 }, entropy::generator(SEED, 0)),
                 root,
             );
             member
@@ -62,7 +62,7 @@ impl Cluster {
         }
         let mut cluster = Self { trace, network, members, options: all_options };
         cluster.leader()?;
-        cluster.pass(1000);
+        cluster.advance(1000);
         Ok(cluster)
     }
 
@@ -77,7 +77,7 @@ impl Cluster {
     }
 
     /// Advances the simulation.
-    pub fn pass(&mut self, milliseconds: u64) {
+    pub fn advance(&mut self, milliseconds: u64) {
         for _ in 0..milliseconds {
             clock::set(self.trace.tick());
             self.network.deliver();
@@ -85,27 +85,27 @@ impl Cluster {
         }
     }
 
-    /// Advances the simulation until `found` returns a value.
+    /// Advances the simulation until `condition` returns a value.
     pub fn until<T>(
         &mut self,
-        what: &str,
-        found: impl Fn(&Self) -> Option<T>,
+        description: &str,
+        condition: impl Fn(&Self) -> Option<T>,
     ) -> Result<T, String> {
         for _ in 0..STEPS_MAX {
-            if let Some(found) = found(self) {
-                return Ok(found);
+            if let Some(value) = condition(self) {
+                return Ok(value);
             }
-            self.pass(1);
+            self.advance(1);
         }
-        Err(format!("no {what} in {STEPS_MAX} ms"))
+        Err(format!("no {description} in {STEPS_MAX} ms"))
     }
 
     /// Waits for a leader and returns its index.
     pub fn leader(&mut self) -> Result<usize, String> {
-        let leads =
+        let is_leader =
             |handle: Handle| handle.leadership().borrow().leader_id == Some(handle.member_id());
         self.until("leader", |cluster| {
-            cluster.members.iter().position(|member| member.handle().is_some_and(leads))
+            cluster.members.iter().position(|member| member.handle().is_some_and(is_leader))
         })
     }
 
@@ -124,7 +124,7 @@ impl Cluster {
     }
 
     /// Runs a request on a member and advances the simulation until it completes.
-    pub fn ask<E: Display>(
+    pub fn run_request<E: Display>(
         &mut self,
         number: usize,
         request: impl Future<Output = Result<i64, E>> + Send + 'static,
@@ -132,8 +132,8 @@ impl Cluster {
         let result: Arc<Mutex<Option<Result<i64, String>>>> = Arc::default();
         let slot = result.clone();
         self.members[number].spawn(async move {
-            let answer = request.await.map_err(|error| error.to_string());
-            *slot.lock() = Some(answer);
+            let response = request.await.map_err(|error| error.to_string());
+            *slot.lock() = Some(response);
         });
         self.until("answer", |_| result.lock().take())?
     }
@@ -141,16 +141,17 @@ impl Cluster {
     pub fn grant(&mut self, number: usize, ttl: i64) -> Result<i64, String> {
         let handle = self.handle(number)?;
         let request = pb::LeaseGrantRequest { id: 0, ttl };
-        self.ask(number, async move { handle.lease_grant(request).await.map(|granted| granted.id) })
+        self.run_request(number, async move {
+            handle.lease_grant(request).await.map(|granted| granted.id)
+        })
     }
 
     /// A lease's remaining TTL in seconds; negative if it does not exist.
-    pub fn left(&mut self, number: usize, id: i64) -> Result<i64, String> {
+    pub fn remaining_ttl(&mut self, number: usize, id: i64) -> Result<i64, String> {
         let handle = self.handle(number)?;
         let request = pb::LeaseTimeToLiveRequest { id, keys: false };
-        self.ask(
-            number,
-            async move { handle.lease_time_to_live(request).await.map(|time| time.ttl) },
-        )
+        self.run_request(number, async move {
+            handle.lease_time_to_live(request).await.map(|response| response.ttl)
+        })
     }
 }

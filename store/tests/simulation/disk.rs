@@ -13,18 +13,18 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 /// Number of trailing log entries that a member has probably not flushed to its state yet.
-const NEWEST: usize = 12;
+const UNFLUSHED_ENTRIES: usize = 12;
 
 /// Disk latency.
 #[derive(Clone, Copy, Debug)]
-pub struct Speed {
+pub struct DiskLatency {
     /// A sync takes up to this long.
     pub sync_ms: u64,
 }
 
 /// One member's disk.
 pub struct Disk {
-    speed: Speed,
+    latency: DiskLatency,
     inner: Mutex<Inner>,
     /// If set, syncs report success without making data durable.
     pub ignores_sync: AtomicBool,
@@ -39,7 +39,7 @@ pub struct Disk {
 struct Inner {
     random: StdRng,
     /// The contents visible to reads.
-    seen: Image,
+    visible: Image,
     /// The contents that survive a power cut.
     durable: Image,
     /// Writes that are not yet durable.
@@ -62,8 +62,8 @@ impl Image {
                 Record::Vote(vote) => self.vote = Some(vote),
                 Record::Committed(position) => self.committed = Some(position),
                 Record::Truncated(from) => drop(self.entries.split_off(&from)),
-                Record::Purged(upto, position) => {
-                    self.entries = self.entries.split_off(&(upto + 1));
+                Record::Purged(last_index, position) => {
+                    self.entries = self.entries.split_off(&(last_index + 1));
                     self.purged = Some(position);
                 }
             }
@@ -73,15 +73,19 @@ impl Image {
 
 impl Disk {
     /// Creates an empty disk.
-    pub fn new(speed: Speed, random: StdRng) -> Self {
-        let inner =
-            Inner { random, seen: Image::default(), durable: Image::default(), unsynced: vec![] };
-        let lies = AtomicBool::new(false);
+    pub fn new(latency: DiskLatency, random: StdRng) -> Self {
+        let inner = Inner {
+            random,
+            visible: Image::default(),
+            durable: Image::default(),
+            unsynced: vec![],
+        };
+        let ignores_sync = AtomicBool::new(false);
         let broken = AtomicBool::new(false);
         Self {
-            speed,
+            latency,
             inner: Mutex::new(inner),
-            ignores_sync: lies,
+            ignores_sync,
             broken,
             stall_ms: Mutex::new(0),
             syncs: AtomicU64::new(0),
@@ -91,11 +95,11 @@ impl Disk {
     /// Simulates a power cut. A random prefix of the unsynced writes survives.
     pub fn power_cut(&self) {
         let inner = &mut *self.inner.lock();
-        let kept = inner.random.random_range(0..=inner.unsynced.len());
-        for records in inner.unsynced.drain(..).take(kept) {
+        let surviving = inner.random.random_range(0..=inner.unsynced.len());
+        for records in inner.unsynced.drain(..).take(surviving) {
             inner.durable.apply(&records);
         }
-        inner.seen = inner.durable.clone();
+        inner.visible = inner.durable.clone();
     }
 
     /// The index of the last durable entry.
@@ -103,17 +107,17 @@ impl Disk {
         self.inner.lock().durable.entries.last_key_value().map_or(0, |(index, _)| *index)
     }
 
-    /// Flips one durable bit, selected by `number`. It is usually in one of the newest entries,
+    /// Flips one durable bit, selected by `selector`. It is usually in one of the newest entries,
     /// which are replayed at startup.
-    pub fn flip(&self, number: u64) {
+    pub fn flip(&self, selector: u64) {
         let Image { entries, vote, committed, purged } = &mut self.inner.lock().durable;
-        let many = if number.is_multiple_of(4) { usize::MAX } else { NEWEST };
+        let count = if selector.is_multiple_of(4) { usize::MAX } else { UNFLUSHED_ENTRIES };
         let records =
-            entries.values_mut().rev().take(many).chain(vote).chain(committed).chain(purged);
+            entries.values_mut().rev().take(count).chain(vote).chain(committed).chain(purged);
         let mut records: Vec<&mut Vec<u8>> = records.collect();
         let bits = records.iter().map(|record| record.len() * 8).sum::<usize>();
         let Some(mut bit) =
-            usize::try_from(number).ok().and_then(|number| number.checked_rem(bits))
+            usize::try_from(selector).ok().and_then(|selector| selector.checked_rem(bits))
         else {
             return;
         };
@@ -126,8 +130,8 @@ impl Disk {
     }
 
     fn sync_time(&self) -> Duration {
-        let drawn = self.inner.lock().random.random_range(0..=self.speed.sync_ms);
-        Duration::from_millis(drawn.max(*self.stall_ms.lock()))
+        let sampled_ms = self.inner.lock().random.random_range(0..=self.latency.sync_ms);
+        Duration::from_millis(sampled_ms.max(*self.stall_ms.lock()))
     }
 }
 
@@ -137,9 +141,9 @@ impl Device for Disk {
         if self.broken.load(Ordering::SeqCst) {
             return Err(IoError::other("input/output error"));
         }
-        let upto = {
+        let write_count = {
             let inner = &mut *self.inner.lock();
-            inner.seen.apply(&records);
+            inner.visible.apply(&records);
             inner.unsynced.push(records);
             inner.unsynced.len()
         };
@@ -150,7 +154,7 @@ impl Device for Disk {
         }
         if !self.ignores_sync.load(Ordering::SeqCst) {
             let inner = &mut *self.inner.lock();
-            for records in inner.unsynced.drain(..upto) {
+            for records in inner.unsynced.drain(..write_count) {
                 inner.durable.apply(&records);
             }
         }
@@ -164,7 +168,7 @@ impl Device for Disk {
         Ok(self
             .inner
             .lock()
-            .seen
+            .visible
             .entries
             .range(start..end)
             .map(|(index, entry)| (*index, entry.clone()))
@@ -172,7 +176,7 @@ impl Device for Disk {
     }
 
     fn held(&self) -> Result<StoredState, IoError> {
-        let Image { entries, vote, committed, purged } = self.inner.lock().seen.clone();
+        let Image { entries, vote, committed, purged } = self.inner.lock().visible.clone();
         Ok(StoredState { vote, committed, purged, last: entries.into_iter().next_back() })
     }
 }

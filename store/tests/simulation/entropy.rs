@@ -19,7 +19,7 @@ thread_local! {
 }
 
 /// Sets the seed. Must be called before the process uses any randomness.
-pub fn begin(seed: u64) {
+pub fn set_seed(seed: u64) {
     SEED.store(seed, Ordering::SeqCst);
 }
 
@@ -30,8 +30,8 @@ pub fn generator(seed: u64, purpose: u64) -> StdRng {
 
 /// Hashes two numbers into one.
 #[must_use]
-pub fn mix(one: u64, other: u64) -> u64 {
-    let mut mixed = one ^ other.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+pub fn mix(left: u64, right: u64) -> u64 {
+    let mut mixed = left ^ right.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     mixed ^ (mixed >> 31)
@@ -39,12 +39,12 @@ pub fn mix(one: u64, other: u64) -> u64 {
 
 fn next() -> u64 {
     STATE.with(|state| {
-        let now = state
+        let current = state
             .get()
             .unwrap_or_else(|| SEED.load(Ordering::SeqCst))
             .wrapping_add(0x9e37_79b9_7f4a_7c15);
-        state.set(Some(now));
-        mix(now, 1)
+        state.set(Some(current));
+        mix(current, 1)
     })
 }
 

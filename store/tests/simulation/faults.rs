@@ -37,13 +37,13 @@ pub enum Fault {
 /// Faults with their times in milliseconds, in chronological order.
 pub type Schedule = Vec<(u64, Fault)>;
 
-/// Generates random faults for a time window, including clock drift only if `clocks` is set. Every
-/// fault is repaired later, at the latest in the final healing phase.
-pub fn draw(
+/// Generates random faults for a time window, including clock drift only if `with_drift` is set.
+/// Every fault is repaired later, at the latest in the final healing phase.
+pub fn generate(
     random: &mut StdRng,
     members: usize,
     (from_ms, to_ms): (u64, u64),
-    clocks: bool,
+    with_drift: bool,
 ) -> Schedule {
     let mut schedule = Schedule::new();
     let mut now = from_ms;
@@ -53,46 +53,55 @@ pub fn draw(
             break;
         }
         let until = now + random.random_range(20..1500);
-        let one = random.random_range(0..members);
-        let other = (one + random.random_range(1..members.max(2))) % members;
+        let target = random.random_range(0..members);
+        let other = (target + random.random_range(1..members.max(2))) % members;
         match random.random_range(0..16) {
-            14..=15 => hold_back(random, members, one, now, &mut schedule),
-            0..=2 => schedule.extend([(now, Fault::PowerCut(one)), (until, Fault::Start(one))]),
+            14..=15 => delay_member(random, members, target, now, &mut schedule),
+            0..=2 => {
+                schedule.extend([(now, Fault::PowerCut(target)), (until, Fault::Start(target))])
+            }
             3 => {
                 // All members lose power in quick succession.
                 for member in 0..members {
-                    let later = random.random_range(0..20);
+                    let offset_ms = random.random_range(0..20);
                     schedule.extend([
-                        (now + later, Fault::PowerCut(member)),
-                        (until + later, Fault::Start(member)),
+                        (now + offset_ms, Fault::PowerCut(member)),
+                        (until + offset_ms, Fault::Start(member)),
                     ]);
                 }
             }
             4..=5 => {
-                for peer in (0..members).filter(|peer| *peer != one) {
-                    schedule.extend([(now, Fault::Cut(one, peer)), (now, Fault::Cut(peer, one))]);
+                for peer in (0..members).filter(|peer| *peer != target) {
                     schedule
-                        .extend([(until, Fault::Heal(one, peer)), (until, Fault::Heal(peer, one))]);
+                        .extend([(now, Fault::Cut(target, peer)), (now, Fault::Cut(peer, target))]);
+                    schedule.extend([
+                        (until, Fault::Heal(target, peer)),
+                        (until, Fault::Heal(peer, target)),
+                    ]);
                 }
             }
-            6..=7 => {
-                schedule.extend([(now, Fault::Cut(one, other)), (until, Fault::Heal(one, other))])
+            6..=7 => schedule
+                .extend([(now, Fault::Cut(target, other)), (until, Fault::Heal(target, other))]),
+            8 => schedule.push((now, Fault::Reset(target, other))),
+            9..=10 => {
+                schedule.extend([(now, Fault::Pause(target)), (until, Fault::Resume(target))])
             }
-            8 => schedule.push((now, Fault::Reset(one, other))),
-            9..=10 => schedule.extend([(now, Fault::Pause(one)), (until, Fault::Resume(one))]),
             11 => {
                 let stall = random.random_range(20..800);
-                schedule.extend([(now, Fault::Stall(one, stall)), (until, Fault::Stall(one, 0))]);
-            }
-            12 if clocks => {
-                let speed = random.random_range(300..3000);
                 schedule
-                    .extend([(now, Fault::Drift(one, speed)), (until, Fault::Drift(one, 1000))]);
+                    .extend([(now, Fault::Stall(target, stall)), (until, Fault::Stall(target, 0))]);
+            }
+            12 if with_drift => {
+                let speed = random.random_range(300..3000);
+                schedule.extend([
+                    (now, Fault::Drift(target, speed)),
+                    (until, Fault::Drift(target, 1000)),
+                ]);
             }
             _ => schedule.extend([
-                (now, Fault::Break(one)),
-                (until, Fault::PowerCut(one)),
-                (until + 100, Fault::Start(one)),
+                (now, Fault::Break(target)),
+                (until, Fault::PowerCut(target)),
+                (until + 100, Fault::Start(target)),
             ]),
         }
     }
@@ -100,64 +109,66 @@ pub fn draw(
     schedule
 }
 
-/// Delays messages to member `one` long enough for the other members to make progress without it,
-/// by a slightly different amount per peer. The member's outgoing messages are delayed even longer.
-fn hold_back(
+/// Delays messages to member `target` long enough for the other members to make progress without
+/// it, by a slightly different amount per peer. The member's outgoing messages are delayed even
+/// longer.
+fn delay_member(
     random: &mut StdRng,
     members: usize,
-    one: usize,
+    target: usize,
     from_ms: u64,
     schedule: &mut Schedule,
 ) {
     let until = from_ms + random.random_range(400..1500);
-    for peer in (0..members).filter(|peer| *peer != one) {
-        let silent = from_ms + random.random_range(5..20);
+    for peer in (0..members).filter(|peer| *peer != target) {
+        let muted_at = from_ms + random.random_range(5..20);
         let delivered_at = until + random.random_range(0..20);
-        schedule.extend([(from_ms, Fault::Cut(peer, one)), (silent, Fault::Cut(one, peer))]);
+        schedule
+            .extend([(from_ms, Fault::Cut(peer, target)), (muted_at, Fault::Cut(target, peer))]);
         schedule.extend([
-            (delivered_at, Fault::Heal(peer, one)),
-            (delivered_at + random.random_range(20..200), Fault::Heal(one, peer)),
+            (delivered_at, Fault::Heal(peer, target)),
+            (delivered_at + random.random_range(20..200), Fault::Heal(target, peer)),
         ]);
     }
 }
 
 /// Schedules the run's only bit flip. It affects one member, so that the others still have all
 /// data.
-pub fn draw_flip(
+pub fn generate_flip(
     random: &mut StdRng,
     members: usize,
     (from_ms, to_ms): (u64, u64),
     schedule: &mut Schedule,
 ) {
-    let one = random.random_range(0..members);
+    let target = random.random_range(0..members);
     let at = random.random_range(from_ms..to_ms);
     let bit = random.random::<u32>().into();
     schedule.extend([
-        (at, Fault::PowerCut(one)),
-        (at, Fault::Flip(one, bit)),
-        (at + 50, Fault::Start(one)),
+        (at, Fault::PowerCut(target)),
+        (at, Fault::Flip(target, bit)),
+        (at + 50, Fault::Start(target)),
     ]);
     schedule.sort_by_key(|(at, _)| *at);
 }
 
 /// Schedules a new member that joins and loses power once, and usually a later removal of an
 /// initial member.
-pub fn draw_membership(
+pub fn generate_membership(
     random: &mut StdRng,
     members: usize,
     (from_ms, to_ms): (u64, u64),
     schedule: &mut Schedule,
 ) {
-    let joins = random.random_range(from_ms..to_ms);
-    let leaves = random.random_range(joins..to_ms);
-    let cut = random.random_range(joins..to_ms);
+    let join_at = random.random_range(from_ms..to_ms);
+    let leave_at = random.random_range(join_at..to_ms);
+    let power_cut_at = random.random_range(join_at..to_ms);
     schedule.extend([
-        (joins, Fault::Add(members)),
-        (cut, Fault::PowerCut(members)),
-        (cut + 200, Fault::Start(members)),
+        (join_at, Fault::Add(members)),
+        (power_cut_at, Fault::PowerCut(members)),
+        (power_cut_at + 200, Fault::Start(members)),
     ]);
     if random.random_bool(0.7) {
-        schedule.push((leaves, Fault::Remove(random.random_range(0..members))));
+        schedule.push((leave_at, Fault::Remove(random.random_range(0..members))));
     }
     schedule.sort_by_key(|(at, _)| *at);
 }

@@ -15,16 +15,16 @@ use parking_lot::Mutex;
 use prost::Message;
 
 /// The preamble of the framed peer protocol.
-const BEGIN: &[u8] = b"kontiki\x01";
+const PREAMBLE: &[u8] = b"kontiki\x01";
 /// Values of the connection purpose byte.
 const APPENDS: u8 = 1;
-const QUESTIONS: u8 = 2;
+const REQUESTS: u8 = 2;
 
 /// The kind of tampering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgery {
     /// Every read index response is replaced by the first one on its connection.
-    ReplayedAnswer,
+    ReplayedResponse,
     /// The leader's own transactions reach its followers with an extra write, to a key that no
     /// client reads or watches.
     AlteredEntry,
@@ -34,57 +34,60 @@ pub enum Forgery {
 pub struct Tap {
     forgery: Forgery,
     /// The dialer's member ID and the connection's purpose; `None` for gRPC connections.
-    caller: Option<(u64, u8)>,
-    first_answer: Option<pb::ReadIndexResponse>,
+    dialer: Option<(u64, u8)>,
+    first_response: Option<pb::ReadIndexResponse>,
 }
 
 /// The sending end of a connection.
 #[derive(Clone, Copy)]
 pub enum Side {
     /// The end that dialed.
-    Caller,
+    Dialer,
     /// The end that accepted.
-    Called,
+    Acceptor,
 }
 
 impl Tap {
     /// Creates a tap for a connection that has carried no data yet.
     pub fn new(forgery: Forgery) -> Arc<Mutex<Self>> {
-        Arc::new(Mutex::new(Self { forgery, caller: None, first_answer: None }))
+        Arc::new(Mutex::new(Self { forgery, dialer: None, first_response: None }))
     }
 
     /// Returns the bytes to deliver in place of those that `side` wrote.
-    pub fn pass(&mut self, side: Side, written: Bytes) -> Bytes {
-        let forged = match (self.forgery, side, self.caller) {
-            (_, Side::Caller, None) => {
-                self.caller = caller(&written);
+    pub fn intercept(&mut self, side: Side, written: Bytes) -> Bytes {
+        let forged = match (self.forgery, side, self.dialer) {
+            (_, Side::Dialer, None) => {
+                self.dialer = parse_preamble(&written);
                 None
             }
-            (Forgery::ReplayedAnswer, Side::Called, Some((_, QUESTIONS))) => {
-                each(&written, |answer| self.replay(answer))
+            (Forgery::ReplayedResponse, Side::Acceptor, Some((_, REQUESTS))) => {
+                rewrite_messages(&written, |response| self.replay(response))
             }
-            (Forgery::AlteredEntry, Side::Caller, Some((leader, APPENDS))) => {
-                each(&written, |append| alter(append, leader))
+            (Forgery::AlteredEntry, Side::Dialer, Some((leader, APPENDS))) => {
+                rewrite_messages(&written, |append| alter(append, leader))
             }
             _ => None,
         };
         forged.unwrap_or(written)
     }
 
-    fn replay(&mut self, answer: &mut pb::Answer) {
-        if let Some(Answer::ReadIndex(index)) = &mut answer.answer {
-            *index = *self.first_answer.get_or_insert(*index);
+    fn replay(&mut self, response: &mut pb::Answer) {
+        if let Some(Answer::ReadIndex(index)) = &mut response.answer {
+            *index = *self.first_response.get_or_insert(*index);
         }
     }
 }
 
-fn caller(written: &[u8]) -> Option<(u64, u8)> {
-    let (member, purpose) = written.strip_prefix(BEGIN)?.split_first_chunk()?;
+fn parse_preamble(written: &[u8]) -> Option<(u64, u8)> {
+    let (member, purpose) = written.strip_prefix(PREAMBLE)?.split_first_chunk()?;
     Some((u64::from_be_bytes(*member), *purpose.first()?))
 }
 
 /// Applies `change` to each length-prefixed message. Returns `None` if the bytes cannot be decoded.
-fn each<M: Message + Default>(mut written: &[u8], mut change: impl FnMut(&mut M)) -> Option<Bytes> {
+fn rewrite_messages<M: Message + Default>(
+    mut written: &[u8],
+    mut change: impl FnMut(&mut M),
+) -> Option<Bytes> {
     let mut forged = Vec::new();
     while !written.is_empty() {
         let (length, rest) = written.split_first_chunk()?;
@@ -106,7 +109,7 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
         // Skip followers' proposals: the extra write would appear in the response to their client.
         for proposal in batch.proposals.iter_mut().filter(|proposal| proposal.proposer == leader) {
             if let Some(Operation::Txn(transaction)) = &mut proposal.operation {
-                slip_in(&mut transaction.success);
+                add_forged_put(&mut transaction.success);
             }
         }
         *bytes = batch.encode_to_vec().into();
@@ -115,7 +118,7 @@ fn alter(append: &mut pb::AppendRequest, leader: u64) {
 
 /// Adds the forged put only to a branch that already contains a put, so that revisions stay equal
 /// on all members.
-fn slip_in(branch: &mut Vec<RequestOp>) {
+fn add_forged_put(branch: &mut Vec<RequestOp>) {
     if branch.iter().any(|step| matches!(step.request, Some(Request::RequestPut(_)))) {
         let put = PutRequest { key: "forged".into(), ..Default::default() };
         branch.push(RequestOp { request: Some(Request::RequestPut(put)) });

@@ -16,16 +16,21 @@ use crate::check::historical_reads::{HistoricalRead, Past};
 use crate::trace::Trace;
 
 /// Exclusive upper bound on the age of a historical read, in revisions.
-const BACK_MAX: i64 = 40;
+const AGE_MAX: i64 = 40;
 /// Maximum number of revisions that a compaction keeps. Small enough to sometimes overtake a reader
 /// or a watch.
-const KEPT_MAX: i64 = 30;
+const RETAINED_MAX: i64 = 30;
 
 /// Repeatedly reads at random earlier revisions from one member's local state.
-pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, mut random: StdRng) {
+pub async fn reader(
+    handle: Handle,
+    reads: Arc<Mutex<Past>>,
+    trace: Arc<Trace>,
+    mut random: StdRng,
+) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(20..400))).await;
-        let revision = handle.revision() - random.random_range(0..BACK_MAX);
+        let revision = handle.revision() - random.random_range(0..AGE_MAX);
         if revision < 1 {
             continue;
         }
@@ -33,9 +38,9 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
         let range_end = "key0".into();
         let request =
             pb::RangeRequest { key, range_end, revision, serializable: true, ..Default::default() };
-        let found = match handle.range(request).await {
-            Ok(answer) => Some(
-                answer
+        let entries = match handle.range(request).await {
+            Ok(response) => Some(
+                response
                     .kvs
                     .iter()
                     .filter_map(|kv| Some((to_key(&kv.key)?, to_entry(kv)?)))
@@ -47,26 +52,26 @@ pub async fn reader(handle: Handle, past: Arc<Mutex<Past>>, trace: Arc<Trace>, m
                 continue;
             }
         };
-        past.lock().reads.push(HistoricalRead { revision, found });
+        reads.lock().reads.push(HistoricalRead { revision, found: entries });
     }
 }
 
 /// Repeatedly compacts at random revisions through one member.
 pub async fn compactor(
     handle: Handle,
-    past: Arc<Mutex<Past>>,
+    reads: Arc<Mutex<Past>>,
     trace: Arc<Trace>,
     mut random: StdRng,
 ) {
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(50..1500))).await;
-        let revision = handle.revision() - random.random_range(0..KEPT_MAX);
+        let revision = handle.revision() - random.random_range(0..RETAINED_MAX);
         if revision < 2 {
             continue;
         }
         {
-            let past = &mut *past.lock();
-            past.compacted = past.compacted.max(revision);
+            let reads = &mut *reads.lock();
+            reads.compacted = reads.compacted.max(revision);
         }
         let request = pb::CompactionRequest { revision, physical: random.random_bool(0.5) };
         match handle.compact(request).await {

@@ -35,28 +35,28 @@ pub async fn client(
         tokio::time::sleep(Duration::from_millis(random.random_range(50..500))).await;
         let id = random.random_range(1..i64::MAX);
         let ttl = random.random_range(2..4);
-        let bound = random.random_range(FIRST_KEY..Key::MAX);
-        let begin = trace.now_ms();
+        let leased_key = random.random_range(FIRST_KEY..Key::MAX);
+        let sent_ms = trace.now_ms();
         let Ok(granted) = handle.lease_grant(pb::LeaseGrantRequest { id, ttl }).await else {
             continue;
         };
         let ttl_ms = u64::try_from(granted.ttl).unwrap_or(0) * 1000;
-        leases.lock().insert(bound, Lease { ttl_ms, renewed_ms: begin, revoked: false });
-        bind(&name, &handle, &history, bound, id).await;
+        leases.lock().insert(leased_key, Lease { ttl_ms, renewed_ms: sent_ms, revoked: false });
+        attach_key(&name, &handle, &history, leased_key, id).await;
         for _ in 0..random.random_range(0..5) {
             tokio::time::sleep(Duration::from_millis(random.random_range(50..1500))).await;
-            let begin = trace.now_ms();
+            let sent_ms = trace.now_ms();
             match handle.lease_keep_alive(id).await {
-                Ok(answer) if answer.ttl > 0 => {
-                    if let Some(lease) = leases.lock().get_mut(&bound) {
-                        lease.renewed_ms = begin;
+                Ok(response) if response.ttl > 0 => {
+                    if let Some(lease) = leases.lock().get_mut(&leased_key) {
+                        lease.renewed_ms = sent_ms;
                     }
                 }
                 _ => break,
             }
         }
         if random.random_bool(0.2) {
-            if let Some(lease) = leases.lock().get_mut(&bound) {
+            if let Some(lease) = leases.lock().get_mut(&leased_key) {
                 lease.revoked = true;
             }
             drop(handle.lease_revoke(pb::LeaseRevokeRequest { id }).await);
@@ -66,21 +66,21 @@ pub async fn client(
 
 /// Writes a key attached to the lease. The history models its expiry as a delete request that never
 /// gets a response.
-async fn bind(name: &str, handle: &Handle, history: &History, bound: Key, id: i64) {
-    let put = Call { success: vec![Step::Put(bound, 1)], ..Call::default() };
-    let number = history.begin(name, put);
-    history.begin(name, Call { success: vec![Step::Delete(bound)], ..Call::default() });
+async fn attach_key(name: &str, handle: &Handle, history: &History, leased_key: Key, id: i64) {
+    let put = Call { success: vec![Step::Put(leased_key, 1)], ..Call::default() };
+    let operation_id = history.begin(name, put);
+    history.begin(name, Call { success: vec![Step::Delete(leased_key)], ..Call::default() });
     let request =
-        pb::PutRequest { key: key(bound), value: value(1), lease: id, ..Default::default() };
+        pb::PutRequest { key: key(leased_key), value: value(1), lease: id, ..Default::default() };
     match handle.put(request).await {
-        Ok(answer) => {
-            let revision = answer.header.map_or(0, |header| header.revision);
+        Ok(response) => {
+            let revision = response.header.map_or(0, |header| header.revision);
             history.answered(
-                number,
+                operation_id,
                 Answer { revision, succeeded: true, outcomes: vec![Outcome::Put] },
             );
         }
-        Err(error) if error.certainly_not_applied() => history.refused(number),
-        Err(error) => history.unknown(number, &error),
+        Err(error) if error.certainly_not_applied() => history.refused(operation_id),
+        Err(error) => history.unknown(operation_id, &error),
     }
 }

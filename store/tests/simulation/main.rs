@@ -37,22 +37,24 @@ use kontiki_judge::{check, history, trace};
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let number = |name: &str| -> Option<u64> {
-        let place = arguments.iter().position(|argument| argument == name)?;
-        arguments.get(place + 1)?.parse().ok()
+        let index = arguments.iter().position(|argument| argument == name)?;
+        arguments.get(index + 1)?.parse().ok()
     };
     let has = |name: &str| arguments.iter().any(|argument| argument == name);
     let mutation = arguments
         .iter()
         .position(|argument| argument == "--mutation")
-        .and_then(|place| arguments.get(place + 1));
+        .and_then(|index| arguments.get(index + 1));
     match number("--seed") {
-        Some(seed) => {
-            runner::one(seed, mutation.and_then(|name| mutations::named(name)), has("--trace"))
-        }
-        None if has("--leases") => lease_trials::all(),
-        None if has("--members") => member_trials::all(),
-        None if has("--known") => known::all(),
+        Some(seed) => runner::run_seed(
+            seed,
+            mutation.and_then(|name| mutations::by_name(name)),
+            has("--trace"),
+        ),
+        None if has("--leases") => lease_trials::run_all(),
+        None if has("--members") => member_trials::run_all(),
+        None if has("--known") => known::run_all(),
         None if has("--mutations") => runner::mutations(),
-        None => runner::many(number("--seeds").unwrap_or(200)),
+        None => runner::run_seeds(number("--seeds").unwrap_or(200)),
     }
 }

@@ -43,7 +43,7 @@ pub struct Member {
     running: Option<Running>,
     /// Whether the member is in the cluster's membership, and should run unless a fault prevents
     /// it.
-    pub belongs: bool,
+    pub is_in_cluster: bool,
     /// Whether a bit on the member's disk was flipped. If so, the member may stop, but must not
     /// continue with corrupt data.
     pub damaged: bool,
@@ -52,38 +52,38 @@ pub struct Member {
     /// Clock rate in thousandths of normal speed.
     pub speed: u64,
     /// Microseconds not yet applied to the member's clock.
-    owed: u64,
+    pending_micros: u64,
 }
 
 struct Running {
     runtime: Runtime,
     handle: Arc<Mutex<Option<Handle>>>,
     /// The startup error, if any.
-    refused: Arc<Mutex<Option<String>>>,
+    startup_error: Arc<Mutex<Option<String>>>,
 }
 
 impl Member {
     /// Whether both watchers have received all their events up to `revision`.
     pub fn watchers_caught_up(&self, revision: i64) -> bool {
-        let all = self.watched.lock();
-        let one = self.parked.lock();
+        let range_watcher = self.watched.lock();
+        let key_watcher = self.parked.lock();
         let last_revision =
             |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
-        let last_of_one = all
+        let last_key_event = range_watcher
             .messages
             .iter()
             .rev()
             .flat_map(|message| message.events.iter().rev())
             .find(|event| event.key == ONE_KEY);
-        last_revision(&all) == revision
-            && last_of_one.is_none_or(|event| event.revision <= last_revision(&one))
+        last_revision(&range_watcher) == revision
+            && last_key_event.is_none_or(|event| event.revision <= last_revision(&key_watcher))
     }
 
     /// Creates a member without starting it.
     pub fn new(number: usize, disk: Disk, root: &Path) -> Self {
-        let watcher = |who: &str| {
+        let watcher = |label: &str| {
             Arc::new(Mutex::new(Watched {
-                name: format!("{who} on member {number}"),
+                name: format!("{label} on member {number}"),
                 from: 2,
                 messages: vec![],
             }))
@@ -96,11 +96,11 @@ impl Member {
             root: root.join(host(number)),
             run: 0,
             running: None,
-            belongs: true,
+            is_in_cluster: true,
             damaged: false,
             paused: false,
             speed: 1000,
-            owed: 0,
+            pending_micros: 0,
         }
     }
 
@@ -114,19 +114,21 @@ impl Member {
     }
 
     /// The startup error, if any.
-    pub fn refused(&self) -> Option<String> {
-        self.running.as_ref()?.refused.lock().clone()
+    pub fn startup_error(&self) -> Option<String> {
+        self.running.as_ref()?.startup_error.lock().clone()
     }
 
     /// Whether the member failed after a bit flip, which is the only acceptable reason to stop, or
     /// is quarantined.
-    pub fn gave_up(&self) -> bool {
-        let refused = self.refused();
+    pub fn has_stopped_on_corruption(&self) -> bool {
+        let startup_error = self.startup_error();
         let has_failed =
             self.handle().is_some_and(|handle| handle.failed().now_or_never().is_some());
         let is_damaged = self.damaged
-            && (refused.as_ref().is_some_and(|why| why.contains("damaged")) || has_failed);
-        is_damaged || (has_failed || refused.is_some()) && quarantine::is_marked(&self.data_dir())
+            && (startup_error.as_ref().is_some_and(|reason| reason.contains("damaged"))
+                || has_failed);
+        is_damaged
+            || (has_failed || startup_error.is_some()) && quarantine::is_marked(&self.data_dir())
     }
 
     /// Whether the member has found a difference between any two members' states.
@@ -137,52 +139,52 @@ impl Member {
 
     /// The data directory of the current run, or of the next run if the member is stopped.
     pub fn data_dir(&self) -> PathBuf {
-        self.folder(self.run)
+        self.run_directory(self.run)
     }
 
-    fn folder(&self, run: u64) -> PathBuf {
+    fn run_directory(&self, run: u64) -> PathBuf {
         self.root.join(run.to_string())
     }
 
-    /// Starts the member; `then` starts its clients.
+    /// Starts the member; `start_clients` starts its clients.
     pub fn start(
         &mut self,
         mut options: Options,
         network: &Arc<Network>,
         trace: Arc<Trace>,
-        then: impl FnOnce(Handle) + Send + 'static,
+        start_clients: impl FnOnce(Handle) + Send + 'static,
     ) -> std::io::Result<()> {
-        std::fs::create_dir_all(self.folder(self.run))?;
-        options.data_dir = self.folder(self.run);
+        std::fs::create_dir_all(self.run_directory(self.run))?;
+        options.data_dir = self.run_directory(self.run);
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build()?;
         let number = self.number;
         let peers: mpsc::Receiver<std::io::Result<Connection>> = network.join(number);
         let dial = Arc::new(Dialer { network: network.clone(), member: number });
-        let surroundings = Environment { log: self.disk.clone(), dial, peers };
+        let environment = Environment { log: self.disk.clone(), dial, peers };
         let handle = Arc::new(Mutex::new(None));
-        let refused = Arc::new(Mutex::new(None));
+        let startup_error = Arc::new(Mutex::new(None));
         let slot = handle.clone();
-        let refusal = refused.clone();
+        let error_slot = startup_error.clone();
         let watched = self.watched.clone();
         let parked = self.parked.clone();
         runtime.spawn(async move {
-            match Service::start_in_environment(options, surroundings).await {
+            match Service::start_in_environment(options, environment).await {
                 Ok(started) => {
                     trace.note(format_args!("member {number} runs"));
                     *slot.lock() = Some(started.clone());
-                    tokio::spawn(follow(number, started.clone(), trace.clone()));
+                    tokio::spawn(trace_leadership(number, started.clone(), trace.clone()));
                     tokio::spawn(watch(started.clone(), None, watched, trace.clone()));
                     tokio::spawn(watch(started.clone(), Some(ONE_KEY), parked, trace));
-                    then(started);
+                    start_clients(started);
                 }
                 Err(error) => {
-                    let why = format!("{:#}", anyhow::Error::from(error));
-                    trace.note(format_args!("member {number} does not start: {why}"));
-                    *refusal.lock() = Some(why);
+                    let reason = format!("{:#}", anyhow::Error::from(error));
+                    trace.note(format_args!("member {number} does not start: {reason}"));
+                    *error_slot.lock() = Some(reason);
                 }
             }
         });
-        self.running = Some(Running { runtime, handle, refused });
+        self.running = Some(Running { runtime, handle, startup_error });
         Ok(())
     }
 
@@ -192,9 +194,9 @@ impl Member {
             return;
         }
         let Some(running) = &self.running else { return };
-        self.owed += self.speed;
-        while self.owed >= 1000 {
-            self.owed -= 1000;
+        self.pending_micros += self.speed;
+        while self.pending_micros >= 1000 {
+            self.pending_micros -= 1000;
             running.runtime.block_on(async { tokio::time::sleep(Duration::from_millis(1)).await });
         }
     }
@@ -204,9 +206,9 @@ impl Member {
         let Some(running) = self.running.take() else { return Ok(()) };
         network.leave(self.number);
         // Closing RocksDB would flush, so copy the files first.
-        copy(&self.folder(self.run), &self.folder(self.run + 1))?;
+        copy(&self.run_directory(self.run), &self.run_directory(self.run + 1))?;
         drop(running);
-        std::fs::remove_dir_all(self.folder(self.run))?;
+        std::fs::remove_dir_all(self.run_directory(self.run))?;
         self.run += 1;
         self.paused = false;
         self.disk.power_cut();
@@ -222,13 +224,13 @@ impl Member {
 }
 
 /// Maximum attempts to copy a directory that RocksDB's background threads are changing.
-const COPIES_MAX: u32 = 1000;
+const COPY_ATTEMPTS_MAX: u32 = 1000;
 
 /// Takes a point-in-time copy of a directory, as a crash would leave it. Retries on changes,
 /// because a RocksDB compaction during the copy would make the MANIFEST and the SST files
 /// inconsistent.
 fn copy(from: &Path, to: &Path) -> std::io::Result<()> {
-    for _ in 0..COPIES_MAX {
+    for _ in 0..COPY_ATTEMPTS_MAX {
         std::fs::create_dir_all(to)?;
         let before = contents(from)?;
         let copied =
@@ -252,33 +254,33 @@ fn copy_file(from: &Path, to: &Path) -> std::io::Result<()> {
 
 /// The files needed for startup, with their sizes and modification times.
 fn contents(directory: &Path) -> std::io::Result<BTreeMap<PathBuf, (u64, SystemTime)>> {
-    let mut found = BTreeMap::new();
+    let mut files = BTreeMap::new();
     let mut directories = vec![PathBuf::new()];
-    while let Some(below) = directories.pop() {
-        for file in std::fs::read_dir(directory.join(&below))? {
+    while let Some(subdirectory) = directories.pop() {
+        for file in std::fs::read_dir(directory.join(&subdirectory))? {
             let file = file?;
-            let name = below.join(file.file_name());
+            let name = subdirectory.join(file.file_name());
             // The file may have been deleted since it was listed.
-            let Ok(about) = file.metadata() else { continue };
-            if about.is_dir() {
+            let Ok(metadata) = file.metadata() else { continue };
+            if metadata.is_dir() {
                 directories.push(name);
             } else if !(file.file_name() == "LOCK"
                 || file.file_name().to_string_lossy().starts_with("LOG"))
             {
-                found.insert(name, (about.len(), about.modified()?));
+                files.insert(name, (metadata.len(), metadata.modified()?));
             }
         }
     }
-    Ok(found)
+    Ok(files)
 }
 
 /// Records the member's leader changes in the trace.
-async fn follow(number: usize, handle: Handle, trace: Arc<Trace>) {
+async fn trace_leadership(number: usize, handle: Handle, trace: Arc<Trace>) {
     let mut leadership = handle.leadership();
     loop {
-        let now = *leadership.borrow_and_update();
-        let leader = now.leader_id.map_or_else(|| "nobody".to_owned(), |id| format!("{id:x}"));
-        trace.note(format_args!("member {number} follows {leader} in term {}", now.term));
+        let current = *leadership.borrow_and_update();
+        let leader = current.leader_id.map_or_else(|| "nobody".to_owned(), |id| format!("{id:x}"));
+        trace.note(format_args!("member {number} follows {leader} in term {}", current.term));
         if leadership.changed().await.is_err() {
             return;
         }
@@ -286,21 +288,26 @@ async fn follow(number: usize, handle: Handle, trace: Arc<Trace>) {
 }
 
 /// Watches one key or all keys, resuming after the last revision received in any run.
-async fn watch(handle: Handle, one: Option<Key>, watched: Arc<Mutex<Watched>>, trace: Arc<Trace>) {
+async fn watch(
+    handle: Handle,
+    single_key: Option<Key>,
+    watched: Arc<Mutex<Watched>>,
+    trace: Arc<Trace>,
+) {
     loop {
         let next = {
             let watched = watched.lock();
             watched.messages.last().map_or(watched.from, |message| message.revision + 1)
         };
-        let (key, range_end) = one.map_or(("key/".into(), "key0".into()), |one| {
-            (kontiki_judge::wire::key(one), "".into())
+        let (key, range_end) = single_key.map_or(("key/".into(), "key0".into()), |single_key| {
+            (kontiki_judge::wire::key(single_key), "".into())
         });
         let request = pb::WatchCreateRequest {
             key,
             range_end,
             start_revision: next,
             prev_kv: true,
-            progress_notify: one.is_none(),
+            progress_notify: single_key.is_none(),
             ..Default::default()
         };
         let Ok(mut stream) = handle.watch(request).await else { return };

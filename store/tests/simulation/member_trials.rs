@@ -15,8 +15,8 @@ use kontiki_store::{AutoCompaction, Options};
 use parking_lot::Mutex;
 
 use crate::cluster::Cluster;
-use crate::lease_trials::hold;
-use crate::trial::{self, Trial, demand};
+use crate::lease_trials::keep_alive;
+use crate::trial::{self, Trial, require};
 
 const STALL_MS: u64 = 10_000;
 
@@ -34,7 +34,7 @@ const TRIALS: [(&str, Trial); 7] = [
 ];
 
 /// Runs all member trials.
-pub fn all() -> ExitCode {
+pub fn run_all() -> ExitCode {
     trial::run("members", &TRIALS)
 }
 
@@ -42,26 +42,26 @@ fn leader_keeps_leadership_when_purging_during_disk_stall(root: &Path) -> Result
     let mut cluster = Cluster::start(root, 3, short_log)?;
     let leader = cluster.leader()?;
     let terms = cluster.terms();
-    let answers = purge_in_a_stall(&mut cluster, leader)?;
-    cluster.pass(STALL_MS + 1000);
+    let results = purge_in_a_stall(&mut cluster, leader)?;
+    cluster.advance(STALL_MS + 1000);
     let later = cluster.terms();
-    demand(
+    require(
         later == terms,
         format_args!("there was an election: terms {terms:?} became {later:?}"),
     )?;
-    all_have(&mut cluster, &answers)
+    check_replicated(&mut cluster, &results)
 }
 
 fn member_recovers_all_data_after_unsynced_purge(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, short_log)?;
     let leader = cluster.leader()?;
-    let answers = purge_in_a_stall(&mut cluster, leader)?;
+    let results = purge_in_a_stall(&mut cluster, leader)?;
     // The leader's flushed state is far ahead of its durable log.
     cluster.power_cycle(leader)?;
     cluster.until("start", |cluster| cluster.members[leader].handle())?;
-    all_have(&mut cluster, &answers)?;
+    check_replicated(&mut cluster, &results)?;
     let more = write(&mut cluster, leader, 5, 10)?;
-    all_have(&mut cluster, &more)
+    check_replicated(&mut cluster, &more)
 }
 
 fn short_log(options: &mut Options) {
@@ -69,51 +69,52 @@ fn short_log(options: &mut Options) {
 }
 
 /// Stalls the leader's disk and writes until the leader purges entries that were never synced.
-fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<Answers, String> {
+fn purge_in_a_stall(cluster: &mut Cluster, leader: usize) -> Result<WriteResults, String> {
     let disk = cluster.members[leader].disk.clone();
     *disk.stall_ms.lock() = STALL_MS;
-    let answers = write(cluster, leader, 100, 10)?;
+    let results = write(cluster, leader, 100, 10)?;
     *disk.stall_ms.lock() = 0;
-    cluster.pass(1000);
-    let begin = cluster.handle(leader)?.first_log_index().map_err(|error| error.to_string())?;
-    demand(
-        begin > 50,
-        format_args!("the log still begins at {begin}; terms are {:?}", cluster.terms()),
+    cluster.advance(1000);
+    let first_index =
+        cluster.handle(leader)?.first_log_index().map_err(|error| error.to_string())?;
+    require(
+        first_index > 50,
+        format_args!("the log still begins at {first_index}; terms are {:?}", cluster.terms()),
     )?;
-    Ok(answers)
+    Ok(results)
 }
 
 /// This also models a stall of the state's disk during an apply, which blocks the lease expiry loop
 /// as a pause does.
 fn paused_member_does_not_expire_renewed_leases(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |_| {})?;
-    let held = cluster.grant(0, 3)?;
-    let forsaken = cluster.grant(0, 3)?;
-    cluster.members[0].spawn(hold(cluster.handle(0)?, held, false));
-    cluster.pass(700);
+    let renewed = cluster.grant(0, 3)?;
+    let unrenewed = cluster.grant(0, 3)?;
+    cluster.members[0].spawn(keep_alive(cluster.handle(0)?, renewed, false));
+    cluster.advance(700);
     cluster.members[0].spawn(tokio::time::advance(Duration::from_millis(STALL_MS)));
-    cluster.pass(4000);
-    demand(cluster.left(0, held)? > 0, "the lease that is held has ended")?;
-    demand(cluster.left(0, forsaken)? < 0, "a lease that is not renewed has not expired")
+    cluster.advance(4000);
+    require(cluster.remaining_ttl(0, renewed)? > 0, "the lease that is held has ended")?;
+    require(cluster.remaining_ttl(0, unrenewed)? < 0, "a lease that is not renewed has not expired")
 }
 
 fn rejoining_member_disrupts_leader_only_without_pre_vote(root: &Path) -> Result<(), String> {
-    let unseats = |directory: &str, change: fn(&mut Options)| -> Result<bool, String> {
+    let disrupts_leader = |directory: &str, change: fn(&mut Options)| -> Result<bool, String> {
         let mut cluster = Cluster::start(&root.join(directory), 3, change)?;
         let leader = cluster.leader()?;
         let term = cluster.terms()[leader];
-        cut_off(&cluster, (leader + 1) % 3);
-        cluster.pass(3000);
-        demand(cluster.terms()[leader] == term, "there was an election without it")?;
+        partition(&cluster, (leader + 1) % 3);
+        cluster.advance(3000);
+        require(cluster.terms()[leader] == term, "there was an election without it")?;
         cluster.network.heal();
-        cluster.pass(2000);
-        let answers = write(&mut cluster, leader, 1, 1)?;
-        all_have(&mut cluster, &answers)?;
+        cluster.advance(2000);
+        let results = write(&mut cluster, leader, 1, 1)?;
+        check_replicated(&mut cluster, &results)?;
         Ok(cluster.terms() != [term; 3])
     };
-    demand(!unseats("with", |_| {})?, "there was an election")?;
-    demand(
-        unseats("without", |options| options.pre_vote = false)?,
+    require(!disrupts_leader("with", |_| {})?, "there was an election")?;
+    require(
+        disrupts_leader("without", |options| options.pre_vote = false)?,
         "without pre-vote there was no election either",
     )
 }
@@ -123,21 +124,21 @@ fn write_to_partitioned_leader_is_forwarded_or_has_unknown_outcome(
 ) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 3, |_| {})?;
     // The first partition lasts many leader leases; the second exceeds the request timeout.
-    for (away_ms, wanted) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
+    for (partition_ms, expected) in [(2000, Ok(2)), (8000, Err(Error::Timeout))] {
         let leader = cluster.leader()?;
-        cut_off(&cluster, leader);
-        let answers = write(&mut cluster, leader, 1, away_ms)?;
+        partition(&cluster, leader);
+        let results = write(&mut cluster, leader, 1, partition_ms)?;
         cluster.network.heal();
         // A connection attempt that started during the partition times out after five seconds.
-        cluster.pass(5000);
-        let acknowledged = answers.revisions.lock().clone();
-        demand(
-            acknowledged == [wanted],
-            format_args!("after {away_ms} ms the writer was told {acknowledged:?}"),
+        cluster.advance(5000);
+        let acknowledged = results.revisions.lock().clone();
+        require(
+            acknowledged == [expected],
+            format_args!("after {partition_ms} ms the writer was told {acknowledged:?}"),
         )?;
     }
     let revision = cluster.handle(0)?.revision();
-    demand(revision == 2, format_args!("one write has led to revision {revision}"))
+    require(revision == 2, format_args!("one write has led to revision {revision}"))
 }
 
 fn queued_proposals_share_fsyncs(root: &Path) -> Result<(), String> {
@@ -148,11 +149,11 @@ fn queued_proposals_share_fsyncs(root: &Path) -> Result<(), String> {
         member.disk.syncs.store(0, Ordering::SeqCst);
     }
     // Writes arrive 1 ms apart, so twenty arrive during each sync.
-    let answers = write(&mut cluster, leader, 300, 1)?;
-    all_have(&mut cluster, &answers)?;
+    let results = write(&mut cluster, leader, 300, 1)?;
+    check_replicated(&mut cluster, &results)?;
     let syncs: Vec<u64> =
         cluster.members.iter().map(|member| member.disk.syncs.load(Ordering::SeqCst)).collect();
-    demand(
+    require(
         syncs.iter().all(|syncs| (1..=30).contains(syncs)),
         format_args!("300 writes took {syncs:?} syncs"),
     )
@@ -164,20 +165,25 @@ fn auto_compaction_retains_configured_revisions(root: &Path) -> Result<(), Strin
     })?;
     for oldest in [21, 51] {
         write(&mut cluster, 0, 30, 2)?;
-        demand(is_there(&mut cluster, oldest - 1)?, "history went before five minutes were over")?;
+        require(
+            is_readable(&mut cluster, oldest - 1)?,
+            "history went before five minutes were over",
+        )?;
         cluster.members[0].spawn(tokio::time::advance(Duration::from_secs(300)));
-        cluster.pass(100);
-        let there = [is_there(&mut cluster, oldest - 1)?, is_there(&mut cluster, oldest)?];
-        demand(
-            there == [false, true],
-            format_args!("of revision {oldest} and the one before it, these are there: {there:?}"),
+        cluster.advance(100);
+        let readable = [is_readable(&mut cluster, oldest - 1)?, is_readable(&mut cluster, oldest)?];
+        require(
+            readable == [false, true],
+            format_args!(
+                "of revision {oldest} and the one before it, these are there: {readable:?}"
+            ),
         )?;
     }
     Ok(())
 }
 
 /// Whether member 0 can read at `revision`; false if it is compacted.
-fn is_there(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
+fn is_readable(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
     let handle = cluster.handle(0)?;
     let request = pb::RangeRequest { key: "written".into(), revision, ..Default::default() };
     let read = async move {
@@ -186,10 +192,10 @@ fn is_there(cluster: &mut Cluster, revision: i64) -> Result<bool, String> {
             read => read.map(|found| found.count),
         }
     };
-    Ok(cluster.ask(0, read)? == 1)
+    Ok(cluster.run_request(0, read)? == 1)
 }
 
-fn cut_off(cluster: &Cluster, number: usize) {
+fn partition(cluster: &Cluster, number: usize) {
     for other in (0..cluster.members.len()).filter(|other| *other != number) {
         cluster.network.set_cut(number, other, true);
         cluster.network.set_cut(other, number, true);
@@ -197,41 +203,41 @@ fn cut_off(cluster: &Cluster, number: usize) {
 }
 
 /// The write results received so far, and the number expected.
-struct Answers {
+struct WriteResults {
     revisions: Arc<Mutex<Vec<Result<i64, Error>>>>,
     writers: usize,
 }
 
-/// Starts concurrent puts on a member, `pause_ms` apart.
+/// Starts concurrent puts on a member, `interval_ms` apart.
 fn write(
     cluster: &mut Cluster,
     number: usize,
     writers: usize,
-    pause_ms: u64,
-) -> Result<Answers, String> {
-    let answers = Answers { revisions: Arc::default(), writers };
+    interval_ms: u64,
+) -> Result<WriteResults, String> {
+    let results = WriteResults { revisions: Arc::default(), writers };
     for _ in 0..writers {
         let handle = cluster.handle(number)?;
-        let revisions = answers.revisions.clone();
+        let revisions = results.revisions.clone();
         cluster.members[number].spawn(async move {
-            let answer =
+            let response =
                 handle.put(pb::PutRequest { key: "written".into(), ..Default::default() }).await;
-            revisions.lock().push(answer.map(|put| put.header.unwrap_or_default().revision));
+            revisions.lock().push(response.map(|put| put.header.unwrap_or_default().revision));
         });
-        cluster.pass(pause_ms);
+        cluster.advance(interval_ms);
     }
-    Ok(answers)
+    Ok(results)
 }
 
 /// Checks that each write gets a distinct revision and that every member reaches the last one.
-fn all_have(cluster: &mut Cluster, answers: &Answers) -> Result<(), String> {
+fn check_replicated(cluster: &mut Cluster, results: &WriteResults) -> Result<(), String> {
     cluster.until("answer to each writer", |_| {
-        (answers.revisions.lock().len() == answers.writers).then_some(())
+        (results.revisions.lock().len() == results.writers).then_some(())
     })?;
     let acknowledged: Result<BTreeSet<i64>, Error> =
-        answers.revisions.lock().iter().cloned().collect();
+        results.revisions.lock().iter().cloned().collect();
     let acknowledged = acknowledged.map_err(|error| error.to_string())?;
-    demand(acknowledged.len() == answers.writers, "two writers were told the same revision")?;
+    require(acknowledged.len() == results.writers, "two writers were told the same revision")?;
     let has_all = |cluster: &Cluster, number| {
         cluster.handle(number).is_ok_and(|handle| Some(&handle.revision()) == acknowledged.last())
     };

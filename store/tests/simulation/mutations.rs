@@ -10,7 +10,7 @@ pub enum Injection {
     /// A bug in the production code.
     Store(InjectedBug),
     /// The disks report successful syncs without making data durable.
-    LyingDisks,
+    IgnoredSyncs,
     /// The network tampers with messages.
     Network(Forgery),
     /// Until the healing phase, clocks run at double speed, even in runs that check leases.
@@ -22,9 +22,9 @@ pub struct Mutation {
     /// The value for `--mutation`.
     pub name: &'static str,
     /// The bug to inject.
-    pub made: Injection,
+    pub injection: Injection,
     /// Names of the checks, at least one of which must detect the bug.
-    pub found_by: &'static [&'static str],
+    pub detected_by: &'static [&'static str],
     /// The seed that most recently detected the bug. The search starts at this seed and wraps
     /// around.
     pub seed: u64,
@@ -33,10 +33,10 @@ pub struct Mutation {
 const fn store(
     name: &'static str,
     bug: InjectedBug,
-    found_by: &'static [&'static str],
+    detected_by: &'static [&'static str],
     seed: u64,
 ) -> Mutation {
-    Mutation { name, made: Injection::Store(bug), found_by, seed }
+    Mutation { name, injection: Injection::Store(bug), detected_by, seed }
 }
 
 pub const MUTATIONS: [Mutation; 15] = [
@@ -64,26 +64,31 @@ pub const MUTATIONS: [Mutation; 15] = [
     ),
     Mutation {
         name: "lying-disks",
-        made: Injection::LyingDisks,
-        found_by: &["linearizability", "watch"],
+        injection: Injection::IgnoredSyncs,
+        detected_by: &["linearizability", "watch"],
         seed: 12,
     },
     Mutation {
         name: "replayed-answer",
-        made: Injection::Network(Forgery::ReplayedAnswer),
-        found_by: &["linearizability"],
+        injection: Injection::Network(Forgery::ReplayedResponse),
+        detected_by: &["linearizability"],
         seed: 2,
     },
     Mutation {
         name: "altered-entry",
-        made: Injection::Network(Forgery::AlteredEntry),
-        found_by: &["hash_kv", "divergence"],
+        injection: Injection::Network(Forgery::AlteredEntry),
+        detected_by: &["hash_kv", "divergence"],
         seed: 1,
     },
-    Mutation { name: "fast-clocks", made: Injection::FastClocks, found_by: &["lease"], seed: 1 },
+    Mutation {
+        name: "fast-clocks",
+        injection: Injection::FastClocks,
+        detected_by: &["lease"],
+        seed: 1,
+    },
 ];
 
 /// Looks up a mutation by name.
-pub fn named(name: &str) -> Option<&'static Mutation> {
+pub fn by_name(name: &str) -> Option<&'static Mutation> {
     MUTATIONS.iter().find(|mutation| mutation.name == name)
 }

@@ -23,15 +23,15 @@ use crate::trace::Trace;
 /// Capacity of a member's accept queue.
 const ACCEPTED_MAX: usize = 64;
 /// Time until a connection attempt over a cut link fails.
-const UNANSWERED: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One-way network delay.
 #[derive(Clone, Copy, Debug)]
 pub struct Latency {
     /// Minimum delay.
-    pub least_ms: u64,
+    pub min_ms: u64,
     /// Maximum additional jitter.
-    pub spread_ms: u64,
+    pub jitter_ms: u64,
 }
 
 pub struct Network {
@@ -44,7 +44,7 @@ pub struct Network {
 
 #[derive(Default)]
 struct Inner {
-    entrances: BTreeMap<usize, mpsc::Sender<std::io::Result<Connection>>>,
+    listeners: BTreeMap<usize, mpsc::Sender<std::io::Result<Connection>>>,
     pipes: BTreeMap<u64, Arc<Pipe>>,
     next: u64,
     cut: BTreeSet<(usize, usize)>,
@@ -64,18 +64,18 @@ impl Network {
     /// Attaches a member and returns its incoming connections.
     pub fn join(&self, member: usize) -> mpsc::Receiver<std::io::Result<Connection>> {
         let (sender, receiver) = mpsc::channel(ACCEPTED_MAX);
-        self.inner.lock().entrances.insert(member, sender);
+        self.inner.lock().listeners.insert(member, sender);
         receiver
     }
 
     /// Detaches a member. Its peers receive connection resets over links that are not cut.
     pub fn leave(&self, member: usize) {
         let mut inner = self.inner.lock();
-        inner.entrances.remove(&member);
+        inner.listeners.remove(&member);
         let pipes: Vec<_> = inner.pipes.values().cloned().collect();
-        let due = self.trace.now_ms() + self.latency.least_ms;
+        let due = self.trace.now_ms() + self.latency.min_ms;
         for pipe in pipes.iter().filter(|pipe| pipe.from == member) {
-            pipe.flow.lock().flying.push_back((due, Parcel::Reset));
+            pipe.flow.lock().in_flight.push_back((due, Segment::Reset));
         }
     }
 
@@ -95,11 +95,11 @@ impl Network {
     }
 
     /// Breaks all connections between two members.
-    pub fn reset(&self, one: usize, other: usize) {
+    pub fn reset(&self, first: usize, second: usize) {
         let now = self.trace.now_ms();
         for pipe in self.inner.lock().pipes.values() {
-            if [(one, other), (other, one)].contains(&(pipe.from, pipe.to)) {
-                pipe.flow.lock().flying.push_back((now, Parcel::Reset));
+            if [(first, second), (second, first)].contains(&(pipe.from, pipe.to)) {
+                pipe.flow.lock().in_flight.push_back((now, Segment::Reset));
             }
         }
     }
@@ -107,10 +107,10 @@ impl Network {
     /// Delays a link's in-flight bytes by `by_ms`, then delivers one chunk per millisecond. Other
     /// streams overtake them.
     pub fn delay(&self, from: usize, to: usize, by_ms: u64) {
-        for pipe in self.busy(from, to) {
+        for pipe in self.busy_pipes(from, to) {
             pipe.flow
                 .lock()
-                .flying
+                .in_flight
                 .iter_mut()
                 .zip(self.trace.now_ms() + by_ms..)
                 .for_each(|((due, _), later)| *due = later);
@@ -118,17 +118,18 @@ impl Network {
     }
 
     /// Counts a link's streams that have delayed bytes in flight and still have a reader.
-    pub fn late(&self, from: usize, to: usize) -> usize {
-        let usual = self.trace.now_ms() + self.latency.least_ms + self.latency.spread_ms;
+    pub fn delayed_streams(&self, from: usize, to: usize) -> usize {
+        let latest_due = self.trace.now_ms() + self.latency.min_ms + self.latency.jitter_ms;
         let is_late = |flow: &Flow| {
-            !flow.abandoned && flow.flying.front().is_some_and(|(due, _)| *due > usual)
+            !flow.abandoned && flow.in_flight.front().is_some_and(|(due, _)| *due > latest_due)
         };
-        self.busy(from, to).iter().filter(|pipe| is_late(&pipe.flow.lock())).count()
+        self.busy_pipes(from, to).iter().filter(|pipe| is_late(&pipe.flow.lock())).count()
     }
 
-    fn busy(&self, from: usize, to: usize) -> Vec<Arc<Pipe>> {
-        let has_bytes =
-            |pipe: &Pipe| matches!(pipe.flow.lock().flying.front(), Some((_, Parcel::Bytes(_))));
+    fn busy_pipes(&self, from: usize, to: usize) -> Vec<Arc<Pipe>> {
+        let has_bytes = |pipe: &Pipe| {
+            matches!(pipe.flow.lock().in_flight.front(), Some((_, Segment::Bytes(_))))
+        };
         self.inner
             .lock()
             .pipes
@@ -143,17 +144,17 @@ impl Network {
         let now = self.trace.now_ms();
         let inner = &mut *self.inner.lock();
         inner.pipes.retain(|number, pipe| {
-            let carries = !inner.cut.contains(&(pipe.from, pipe.to));
-            if carries && pipe.flow.lock().deliver(now) {
+            let is_connected = !inner.cut.contains(&(pipe.from, pipe.to));
+            if is_connected && pipe.flow.lock().deliver(now) {
                 self.trace.note(format_args!("net {}>{} stream {number}", pipe.from, pipe.to));
             }
-            !pipe.flow.lock().is_over()
+            !pipe.flow.lock().is_closed()
         });
     }
 
     fn connect(self: &Arc<Self>, from: usize, to: usize) -> std::io::Result<Box<dyn Io>> {
         let inner = &mut *self.inner.lock();
-        let entrance = inner.entrances.get(&to).cloned().ok_or(ErrorKind::ConnectionRefused)?;
+        let listener = inner.listeners.get(&to).cloned().ok_or(ErrorKind::ConnectionRefused)?;
         let mut pipe = |from, to| {
             let pipe = Arc::new(Pipe {
                 number: inner.next,
@@ -166,20 +167,20 @@ impl Network {
             inner.next += 1;
             pipe
         };
-        let there = pipe(from, to);
-        let back = pipe(to, from);
+        let outbound = pipe(from, to);
+        let inbound = pipe(to, from);
         self.trace.note(format_args!("net {from}>{to} connects"));
         let tap = self.forgery.get().copied().map(Tap::new);
         let accepted = Stream {
-            reads: there.clone(),
-            writes: back.clone(),
-            side: Side::Called,
+            reads: outbound.clone(),
+            writes: inbound.clone(),
+            side: Side::Acceptor,
             tap: tap.clone(),
         };
-        entrance
-            .try_send(Ok(Connection::clear(Box::new(accepted))))
+        listener
+            .try_send(Ok(Connection::plaintext(Box::new(accepted))))
             .map_err(|_| ErrorKind::ConnectionRefused)?;
-        Ok(Box::new(Stream { reads: back, writes: there, side: Side::Caller, tap }))
+        Ok(Box::new(Stream { reads: inbound, writes: outbound, side: Side::Dialer, tap }))
     }
 
     /// The arrival time of data sent now. The jitter is a hash rather than a draw from a shared
@@ -187,8 +188,8 @@ impl Network {
     /// run.
     fn due(&self, pipe: u64) -> u64 {
         let now = self.trace.now_ms();
-        let spread = mix(mix(self.seed, pipe), now) % (self.latency.spread_ms + 1);
-        now + self.latency.least_ms + spread
+        let jitter = mix(mix(self.seed, pipe), now) % (self.latency.jitter_ms + 1);
+        now + self.latency.min_ms + jitter
     }
 }
 
@@ -213,10 +214,10 @@ impl Dial for Dialer {
                 .rsplit_once('-')
                 .and_then(|(_, number)| number.parse().ok())
                 .ok_or(ErrorKind::NotFound)?;
-            tokio::time::sleep(Duration::from_millis(2 * network.latency.least_ms)).await;
+            tokio::time::sleep(Duration::from_millis(2 * network.latency.min_ms)).await;
             let cut = |from, to| network.inner.lock().cut.contains(&(from, to));
             if cut(from, to) || cut(to, from) {
-                tokio::time::sleep(UNANSWERED).await;
+                tokio::time::sleep(CONNECT_TIMEOUT).await;
                 return Err(ErrorKind::TimedOut.into());
             }
             network.connect(from, to)
@@ -233,7 +234,7 @@ struct Pipe {
     flow: Mutex<Flow>,
 }
 
-enum Parcel {
+enum Segment {
     Bytes(Bytes),
     End,
     Reset,
@@ -241,7 +242,7 @@ enum Parcel {
 
 #[derive(Default)]
 struct Flow {
-    flying: VecDeque<(u64, Parcel)>,
+    in_flight: VecDeque<(u64, Segment)>,
     arrived: VecDeque<Bytes>,
     reader: Option<Waker>,
     ended: bool,
@@ -252,23 +253,23 @@ struct Flow {
 
 impl Flow {
     fn deliver(&mut self, now: u64) -> bool {
-        let mut any = false;
-        while self.flying.front().is_some_and(|(due, _)| *due <= now) {
-            match self.flying.pop_front() {
-                Some((_, Parcel::Bytes(bytes))) => self.arrived.push_back(bytes),
-                Some((_, Parcel::End)) => self.ended = true,
-                Some((_, Parcel::Reset)) => self.reset = true,
+        let mut delivered = false;
+        while self.in_flight.front().is_some_and(|(due, _)| *due <= now) {
+            match self.in_flight.pop_front() {
+                Some((_, Segment::Bytes(bytes))) => self.arrived.push_back(bytes),
+                Some((_, Segment::End)) => self.ended = true,
+                Some((_, Segment::Reset)) => self.reset = true,
                 None => {}
             }
-            any = true;
+            delivered = true;
         }
-        if any && let Some(reader) = self.reader.take() {
+        if delivered && let Some(reader) = self.reader.take() {
             reader.wake();
         }
-        any
+        delivered
     }
 
-    fn is_over(&self) -> bool {
+    fn is_closed(&self) -> bool {
         self.abandoned && (self.ended || self.reset)
     }
 }
@@ -320,9 +321,9 @@ impl AsyncWrite for Stream {
         }
         let mut sent = Bytes::copy_from_slice(bytes);
         if let Some(tap) = &self.tap {
-            sent = tap.lock().pass(self.side, sent);
+            sent = tap.lock().intercept(self.side, sent);
         }
-        self.writes.push(Parcel::Bytes(sent));
+        self.writes.push(Segment::Bytes(sent));
         Poll::Ready(Ok(bytes.len()))
     }
 
@@ -331,23 +332,23 @@ impl AsyncWrite for Stream {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        self.writes.push(Parcel::End);
+        self.writes.push(Segment::End);
         Poll::Ready(Ok(()))
     }
 }
 
 impl Pipe {
-    fn push(&self, parcel: Parcel) {
+    fn push(&self, segment: Segment) {
         let due = self.network.due(self.number);
         let mut flow = self.flow.lock();
-        let due = flow.flying.back().map_or(due, |(last, _)| due.max(*last));
-        flow.flying.push_back((due, parcel));
+        let due = flow.in_flight.back().map_or(due, |(last, _)| due.max(*last));
+        flow.in_flight.push_back((due, segment));
     }
 }
 
 impl Drop for Stream {
     fn drop(&mut self) {
         self.reads.flow.lock().abandoned = true;
-        self.writes.push(Parcel::End);
+        self.writes.push(Segment::End);
     }
 }

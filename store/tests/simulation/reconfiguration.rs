@@ -16,7 +16,7 @@ use crate::trace::Trace;
 /// Request timeout, after which the operator retries on a random member.
 const REQUEST_TIMEOUT_MS: u64 = 1500;
 /// Minimum interval between attempts.
-const PAUSE_MS: u64 = 100;
+const RETRY_INTERVAL_MS: u64 = 100;
 
 /// One change of the membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,42 +69,42 @@ impl Operator {
             self.requested_ms = None;
             return Some(change);
         }
-        let pause = if result == Some(false) { PAUSE_MS } else { REQUEST_TIMEOUT_MS };
+        let delay_ms = if result == Some(false) { RETRY_INTERVAL_MS } else { REQUEST_TIMEOUT_MS };
         match self.requested_ms {
             Some(started_at) if now < started_at + REQUEST_TIMEOUT_MS && result.is_none() => {
                 return None;
             }
-            Some(started_at) if now < started_at + pause => {
+            Some(started_at) if now < started_at + delay_ms => {
                 *self.outcome.lock() = result;
                 return None;
             }
             _ => {}
         }
-        let able = members
+        let candidates = members
             .iter()
             .filter(|member| member.number != change.member() && member.handle().is_some());
-        let able: Vec<&Member> = able.collect();
-        let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(able.len())?;
-        let member = able[chosen];
-        let handle = able[chosen].handle()?;
+        let candidates: Vec<&Member> = candidates.collect();
+        let chosen = usize::try_from(mix(seed, now)).unwrap_or(0).checked_rem(candidates.len())?;
+        let member = candidates[chosen];
+        let handle = candidates[chosen].handle()?;
         self.requested_ms = Some(now);
         self.outcome = Arc::default();
         trace.note(format_args!("member {} receives: {change:?}", member.number));
         let result = self.outcome.clone();
         let trace = trace.clone();
         member.spawn(async move {
-            let done = ask(&handle, change, now, &trace).await;
-            *result.lock() = Some(done);
+            let succeeded = request_change(&handle, change, now, &trace).await;
+            *result.lock() = Some(succeeded);
         });
         None
     }
 }
 
 /// Requests a change through one member; returns whether it is in effect.
-async fn ask(handle: &Handle, change: MemberChange, now_ms: u64, trace: &Trace) -> bool {
+async fn request_change(handle: &Handle, change: MemberChange, now_ms: u64, trace: &Trace) -> bool {
     let url = format!("http://{}:1", host(change.member()));
-    let found = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
-    let result = match (change, found) {
+    let existing = handle.members().into_iter().find(|member| member.peer_ur_ls.contains(&url));
+    let result = match (change, existing) {
         (MemberChange::Add(_), Some(_)) | (MemberChange::Remove(_), None) => return true,
         (MemberChange::Add(_), None) => {
             handle.member_add(vec![url], false, now_ms.into()).await.map(drop)
@@ -120,6 +120,6 @@ async fn ask(handle: &Handle, change: MemberChange, now_ms: u64, trace: &Trace) 
 }
 
 /// Whether a member has detected its own removal.
-pub fn knows_of_removal(member: &Member) -> bool {
+pub fn has_detected_removal(member: &Member) -> bool {
     member.handle().is_some_and(|handle| handle.removed().now_or_never().is_some())
 }

@@ -12,29 +12,29 @@ use crate::mutations::{MUTATIONS, Mutation};
 use crate::{checker_tests, entropy, world};
 
 /// Number of seeds that are run twice to check determinism.
-const TWICE: u64 = 20;
+const DETERMINISM_SEEDS: u64 = 20;
 /// Number of seeds within which an injected bug must be detected.
 const MUTATION_SEEDS: u64 = 200;
 /// Wall-clock timeout of one run.
-const STUCK: Duration = Duration::from_secs(300);
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
 
 static PANICKED: AtomicBool = AtomicBool::new(false);
 
 /// Runs one seed in this process.
-pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode {
-    entropy::begin(seed);
+pub fn run_seed(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode {
+    entropy::set_seed(seed);
     let report_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         PANICKED.store(true, Ordering::SeqCst);
         report_panic(panic);
     }));
     std::thread::spawn(|| {
-        std::thread::sleep(STUCK);
-        eprintln!("stuck for {STUCK:?}");
+        std::thread::sleep(RUN_TIMEOUT);
+        eprintln!("stuck for {RUN_TIMEOUT:?}");
         std::process::exit(2);
     });
-    let root = folder();
-    let report = world::run(seed, mutation.map(|mutation| mutation.made), &root);
+    let root = scratch_directory();
+    let report = world::run(seed, mutation.map(|mutation| mutation.injection), &root);
     drop(std::fs::remove_dir_all(&root));
     if with_trace {
         print!("{}", report.trace);
@@ -43,7 +43,7 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
     let error = match report.error {
         // A panicked member stops making progress, so report the panic rather than the failure to
         // converge.
-        Some(silence) if silence.starts_with("agreement") => panicked.or(Some(silence)),
+        Some(timeout) if timeout.starts_with("agreement") => panicked.or(Some(timeout)),
         error => error.or(panicked),
     };
     match error {
@@ -59,15 +59,15 @@ pub fn one(seed: u64, mutation: Option<&Mutation>, with_trace: bool) -> ExitCode
 }
 
 /// A directory for RocksDB's files, on tmpfs if available.
-pub fn folder() -> PathBuf {
+pub fn scratch_directory() -> PathBuf {
     let memory = PathBuf::from("/dev/shm");
     let base = if memory.is_dir() { memory } else { std::env::temp_dir() };
     base.join(format!("kontiki-simulation-{}", std::process::id()))
 }
 
 /// Runs seeds 1 to `seeds`.
-pub fn many(seeds: u64) -> ExitCode {
-    let begin = Instant::now();
+pub fn run_seeds(seeds: u64) -> ExitCode {
+    let started_at = Instant::now();
     let failed: Mutex<Vec<u64>> = Mutex::default();
     run_parallel(seeds, |seed| {
         if let Err(message) = run(seed) {
@@ -78,7 +78,7 @@ pub fn many(seeds: u64) -> ExitCode {
     let failed = failed.into_inner();
     println!(
         "simulation: {seeds} seeds in {:.0} s, {} failed {failed:?}",
-        begin.elapsed().as_secs_f64(),
+        started_at.elapsed().as_secs_f64(),
         failed.len()
     );
     if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -86,11 +86,11 @@ pub fn many(seeds: u64) -> ExitCode {
 
 /// Injects each bug into successive seeds until an expected check detects it.
 pub fn mutations() -> ExitCode {
-    checker_tests::all();
+    checker_tests::run_all();
     let missed: Mutex<Vec<&str>> = Mutex::default();
     run_parallel(u64::try_from(MUTATIONS.len()).unwrap_or(0), |number| {
         let Some(mutation) =
-            usize::try_from(number - 1).ok().and_then(|place| MUTATIONS.get(place))
+            usize::try_from(number - 1).ok().and_then(|index| MUTATIONS.get(index))
         else {
             return;
         };
@@ -101,7 +101,7 @@ pub fn mutations() -> ExitCode {
             None => {
                 println!(
                     "mutation {}: not found by {:?} in {MUTATION_SEEDS} seeds",
-                    mutation.name, mutation.found_by
+                    mutation.name, mutation.detected_by
                 );
                 missed.lock().push(mutation.name);
             }
@@ -114,20 +114,20 @@ fn find(mutation: &Mutation) -> Option<(u64, &'static str)> {
     (mutation.seed..=MUTATION_SEEDS).chain(1..mutation.seed).find_map(|seed| {
         let output = child(seed, &["--mutation", mutation.name]).ok()?;
         let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-        let named = |check: &&&str| {
+        let is_reported = |check: &&&str| {
             printed.lines().any(|line| line.starts_with(&format!("seed {seed} fails: {check}:")))
         };
-        mutation.found_by.iter().find(named).map(|check| (seed, *check))
+        mutation.detected_by.iter().find(is_reported).map(|check| (seed, *check))
     })
 }
 
 /// Runs `work` for `1..=upto`, with one thread per CPU.
-fn run_parallel(upto: u64, work: impl Fn(u64) + Sync) {
+fn run_parallel(last: u64, work: impl Fn(u64) + Sync) {
     let next = AtomicU64::new(1);
     let worker = || {
         loop {
             let number = next.fetch_add(1, Ordering::SeqCst);
-            if number > upto {
+            if number > last {
                 return;
             }
             work(number);
@@ -148,7 +148,7 @@ fn run(seed: u64) -> Result<(), String> {
     if !first.status.success() {
         return Err(format!("{}\n{}", tail(&first), String::from_utf8_lossy(&first.stderr)));
     }
-    if seed <= TWICE && child(seed, &["--trace"])?.stdout != first.stdout {
+    if seed <= DETERMINISM_SEEDS && child(seed, &["--trace"])?.stdout != first.stdout {
         return Err(format!(
             "seed {seed} fails: determinism: its second run differs from its first"
         ));
@@ -156,8 +156,8 @@ fn run(seed: u64) -> Result<(), String> {
     Ok(())
 }
 
-fn child(seed: u64, more: &[&str]) -> Result<Output, String> {
+fn child(seed: u64, extra_args: &[&str]) -> Result<Output, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let run = Command::new(program).args(["--seed", &seed.to_string()]).args(more).output();
+    let run = Command::new(program).args(["--seed", &seed.to_string()]).args(extra_args).output();
     run.map_err(|error| error.to_string())
 }

@@ -20,11 +20,11 @@ pub static PANICS: Mutex<Vec<String>> = Mutex::new(vec![]);
 
 /// Runs the trials and prints each result, prefixed with `subject`.
 pub fn run<E: Display>(subject: &str, trials: &[(&str, Trial<E>)]) -> ExitCode {
-    entropy::begin(SEED);
+    entropy::set_seed(SEED);
     std::panic::set_hook(Box::new(|panic| PANICS.lock().push(panic.to_string())));
     let mut code = ExitCode::SUCCESS;
     for (name, trial) in trials {
-        let root = runner::folder();
+        let root = runner::scratch_directory();
         let outcome = std::panic::catch_unwind(|| trial(&root));
         let errors = outcome.ok().and_then(Result::err).map(|error| format!("{error:#}"));
         let errors: Vec<String> =
@@ -40,7 +40,7 @@ pub fn run<E: Display>(subject: &str, trials: &[(&str, Trial<E>)]) -> ExitCode {
     code
 }
 
-/// Returns `otherwise` as an error unless `holds` is true.
-pub fn demand(holds: bool, otherwise: impl Display) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(otherwise.to_string()) }
+/// Returns `message` as an error unless `condition` is true.
+pub fn require(condition: bool, message: impl Display) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(message.to_string()) }
 }

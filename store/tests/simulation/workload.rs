@@ -23,26 +23,26 @@ pub async fn client(
     mut random: StdRng,
     pause_ms: u64,
 ) {
-    let mut next: Value = random.random::<u32>().into();
-    next <<= 16;
+    let mut counter: Value = random.random::<u32>().into();
+    counter <<= 16;
     // Earlier results, used to generate comparisons that often succeed.
-    let mut seen = Seen::new();
+    let mut last_revisions = Seen::new();
     loop {
         tokio::time::sleep(Duration::from_millis(random.random_range(0..=pause_ms))).await;
-        let call = draw(&mut random, &mut next, &seen);
-        let number = history.begin(&name, call.clone());
-        match ask(&handle, &call).await {
-            Ok(answer) => {
-                remember(&mut seen, &call, &answer);
-                history.answered(number, answer);
+        let call = draw(&mut random, &mut counter, &last_revisions);
+        let operation_id = history.begin(&name, call.clone());
+        match send(&handle, &call).await {
+            Ok(response) => {
+                remember(&mut last_revisions, &call, &response);
+                history.answered(operation_id, response);
             }
-            Err(error) if error.certainly_not_applied() => history.refused(number),
-            Err(error) => history.unknown(number, &error),
+            Err(error) if error.certainly_not_applied() => history.refused(operation_id),
+            Err(error) => history.unknown(operation_id, &error),
         }
     }
 }
 
-async fn ask(handle: &Handle, call: &Call) -> Result<Answer, Error> {
+async fn send(handle: &Handle, call: &Call) -> Result<Answer, Error> {
     Ok(wire::answer(match wire::to_request(call) {
         Request::RequestPut(request) => Response::ResponsePut(handle.put(request).await?),
         Request::RequestRange(request) => Response::ResponseRange(handle.range(request).await?),

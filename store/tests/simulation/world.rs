@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use crate::check::historical_reads::Past;
 use crate::check::{self, linearizability};
 use crate::clock;
-use crate::disk::{Disk, Speed};
+use crate::disk::{Disk, DiskLatency};
 use crate::entropy::{generator, mix};
 use crate::faults::{self, Fault, Schedule};
 use crate::historical_reads;
@@ -24,75 +24,75 @@ use crate::leases::{self, Leases};
 use crate::member::Member;
 use crate::mutations::Injection;
 use crate::network::{Latency, Network, host};
-use crate::reconfiguration::{MemberChange, Operator, knows_of_removal};
+use crate::reconfiguration::{MemberChange, Operator, has_detected_removal};
 use crate::trace::Trace;
 use crate::workload;
 
 /// Start and end of the fault injection window.
 const FAULTS_MS: (u64, u64) = (1000, 6500);
 /// How long clients keep running after all faults are healed.
-const CALM_MS: u64 = 800;
+const QUIET_MS: u64 = 800;
 /// Timeout for the cluster to converge after the clients stop.
-const AGREE_MS: u64 = 20_000;
+const CONVERGENCE_TIMEOUT_MS: u64 = 20_000;
 
 /// The parameters of a run, derived from its seed.
 #[derive(Debug)]
 struct Plan {
     members: usize,
     latency: Latency,
-    disk: Speed,
+    disk: DiskLatency,
     clients: u64,
     pause_ms: u64,
     flush_entries: u64,
     keep_entries: u64,
     /// Whether clocks may drift, in which case leases are not tested.
-    clocks: bool,
+    has_clock_drift: bool,
     schedule: Schedule,
     /// Whether history is compacted.
     compacts: bool,
     /// Whether a member joins.
-    grows: bool,
+    adds_member: bool,
 }
 
 impl Plan {
-    fn draw(seed: u64, random: &mut StdRng) -> Self {
+    fn generate(seed: u64, random: &mut StdRng) -> Self {
         let members = match seed % 20 {
             7 => 1,
             17 => 5,
             _ => 3,
         };
-        let clocks = random.random_bool(0.3);
+        let has_clock_drift = random.random_bool(0.3);
         let mut plan = Self {
             members,
             latency: Latency {
                 // Occasionally make a round trip longer than the heartbeat interval.
-                least_ms: if random.random_bool(0.1) {
+                min_ms: if random.random_bool(0.1) {
                     random.random_range(25..45)
                 } else {
                     random.random_range(1..4)
                 },
-                spread_ms: random.random_range(0..8),
+                jitter_ms: random.random_range(0..8),
             },
-            disk: Speed { sync_ms: random.random_range(0..10) },
+            disk: DiskLatency { sync_ms: random.random_range(0..10) },
             clients: random.random_range(1..4),
             pause_ms: random.random_range(60..400),
             // Small, so that members fall behind the log and get snapshots.
             flush_entries: random.random_range(10..200),
             keep_entries: random.random_range(0..50),
-            schedule: faults::draw(random, members, FAULTS_MS, clocks),
-            clocks,
+            schedule: faults::generate(random, members, FAULTS_MS, has_clock_drift),
+            has_clock_drift,
             compacts: random.random_bool(0.5),
-            grows: false,
+            adds_member: false,
         };
         if members == 1 {
             // A single member has no replica to survive a bit flip, and cannot be removed.
             return plan;
         }
         if random.random_bool(0.25) {
-            faults::draw_flip(random, members, FAULTS_MS, &mut plan.schedule);
+            faults::generate_flip(random, members, FAULTS_MS, &mut plan.schedule);
         } else if random.random_bool(0.3) {
-            plan.grows = true;
-            faults::draw_membership(random, members, FAULTS_MS, &mut plan.schedule);
+            plan.adds_member = true;
+            faults::generate_membership(random, members, FAULTS_MS, &mut plan.schedule);
         }
         plan
     }
@@ -107,7 +107,7 @@ pub struct World {
     operator: Operator,
     history: Arc<History>,
     leases: Arc<Leases>,
-    past: Arc<Mutex<Past>>,
+    historical_reads: Arc<Mutex<Past>>,
     /// Set to stop all clients.
     closed: Arc<AtomicBool>,
 }
@@ -127,7 +127,7 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
     let mut world = World::new(seed, root);
     match bug {
         Some(Injection::Store(bug)) => kontiki_store::fault::inject(bug),
-        Some(Injection::LyingDisks) => {
+        Some(Injection::IgnoredSyncs) => {
             world
                 .members
                 .iter()
@@ -139,7 +139,7 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
         }
         None => {}
     }
-    let error = world.live().err();
+    let error = world.run().err();
     let operations = world.history.operations();
     let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
     let summary = format!(
@@ -153,7 +153,7 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
 impl World {
     fn new(seed: u64, root: &Path) -> Self {
         let mut random = generator(seed, 0);
-        let plan = Plan::draw(seed, &mut random);
+        let plan = Plan::generate(seed, &mut random);
         clock::set(0);
         let trace = Arc::new(Trace::default());
         trace.note(format_args!("{plan:?}"));
@@ -163,9 +163,9 @@ impl World {
             Member::new(number, Disk::new(plan.disk, generator(seed, purpose)), root)
         };
         let mut members: Vec<Member> =
-            (0..plan.members + usize::from(plan.grows)).map(member).collect();
+            (0..plan.members + usize::from(plan.adds_member)).map(member).collect();
         for later in &mut members[plan.members..] {
-            later.belongs = false;
+            later.is_in_cluster = false;
         }
         let history = Arc::new(History::new(trace.clone()));
         Self {
@@ -177,18 +177,19 @@ impl World {
             operator: Operator::default(),
             history,
             leases: Arc::default(),
-            past: Arc::default(),
+            historical_reads: Arc::default(),
             closed: Arc::default(),
         }
     }
 
     fn options(&self, member: usize) -> Options {
-        let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
-        let mut options = Options::new(&host(member), "".into(), nowhere, nowhere);
+        let any_address = SocketAddr::from(([0, 0, 0, 0], 0));
+        let mut options = Options::new(&host(member), "".into(), any_address, any_address);
         let first = self.plan.members;
-        let known = if member < first { first } else { member + 1 };
-        options.initial_cluster =
-            (0..known).map(|number| (host(number), format!("http://{}:1", host(number)))).collect();
+        let cluster_size = if member < first { first } else { member + 1 };
+        options.initial_cluster = (0..cluster_size)
+            .map(|number| (host(number), format!("http://{}:1", host(number))))
+            .collect();
         // Otherwise membership changes require the members to have been healthy for several
         // seconds.
         options.strict_reconfig_check = false;
@@ -202,48 +203,48 @@ impl World {
     }
 
     fn start(&mut self, number: usize) -> Result<(), String> {
-        if self.members[number].is_running() || !self.members[number].belongs {
+        if self.members[number].is_running() || !self.members[number].is_in_cluster {
             return Ok(());
         }
         let options = self.options(number);
         let clients = Clients {
             purpose: mix(self.trace.now_ms(), u64::try_from(number).unwrap_or(u64::MAX)),
             seed: self.seed,
-            many: self.plan.clients,
+            count: self.plan.clients,
             pause_ms: self.plan.pause_ms,
-            with_leases: !self.plan.clocks,
+            with_leases: !self.plan.has_clock_drift,
             history: self.history.clone(),
             leases: self.leases.clone(),
             compacts: self.plan.compacts,
-            past: self.past.clone(),
+            historical_reads: self.historical_reads.clone(),
             trace: self.trace.clone(),
             closed: self.closed.clone(),
         };
         let trace = self.trace.clone();
-        let then = move |handle: Handle| clients.begin(number, &handle);
+        let start_clients = move |handle: Handle| clients.spawn(number, &handle);
         self.members[number]
-            .start(options, &self.network, trace, then)
+            .start(options, &self.network, trace, start_clients)
             .map_err(|error| format!("world: {error}"))
     }
 
-    fn live(&mut self) -> Result<(), String> {
+    fn run(&mut self) -> Result<(), String> {
         for number in 0..self.plan.members {
             self.start(number)?;
         }
         let mut schedule = self.plan.schedule.clone().into_iter().peekable();
         while self.trace.now_ms() < FAULTS_MS.1 {
             while let Some((_, fault)) = schedule.next_if(|(at, _)| *at <= self.trace.now_ms()) {
-                self.happen(&fault)?;
+                self.apply_fault(&fault)?;
             }
             self.step()?;
         }
         self.heal()?;
-        let calm = self.trace.now_ms() + CALM_MS;
-        while self.trace.now_ms() < calm {
+        let quiet_until = self.trace.now_ms() + QUIET_MS;
+        while self.trace.now_ms() < quiet_until {
             self.step()?;
         }
         self.closed.store(true, Ordering::SeqCst);
-        let revision = self.agree()?;
+        let revision = self.wait_for_convergence()?;
         self.check(revision)
     }
 
@@ -253,9 +254,9 @@ impl World {
         self.network.deliver();
         // Vary which member runs first.
         let first = usize::try_from(mix(self.seed, now) % 64).unwrap_or(0);
-        let many = self.members.len();
-        for turn in 0..many {
-            self.members[(first + turn) % many].step();
+        let count = self.members.len();
+        for offset in 0..count {
+            self.members[(first + offset) % count].step();
         }
         self.reconfigure()
     }
@@ -263,24 +264,24 @@ impl World {
     /// Steps the operator, starts an added member and stops members that have detected their
     /// removal.
     fn reconfigure(&mut self) -> Result<(), String> {
-        if !self.plan.grows {
+        if !self.plan.adds_member {
             return Ok(());
         }
         if let Some(MemberChange::Add(member)) =
             self.operator.step(self.seed, &self.members, &self.trace)
         {
-            self.members[member].belongs = true;
+            self.members[member].is_in_cluster = true;
             self.start(member)?;
         }
-        let gone: Vec<usize> = self
+        let removed: Vec<usize> = self
             .members
             .iter()
-            .filter(|member| knows_of_removal(member))
+            .filter(|member| has_detected_removal(member))
             .map(|member| member.number)
             .collect();
-        for member in gone {
+        for member in removed {
             self.trace.note(format_args!("member {member} knows that it was removed"));
-            self.members[member].belongs = false;
+            self.members[member].is_in_cluster = false;
             self.members[member]
                 .power_cut(&self.network)
                 .map_err(|error| format!("world: {error}"))?;
@@ -288,7 +289,7 @@ impl World {
         Ok(())
     }
 
-    fn happen(&mut self, fault: &Fault) -> Result<(), String> {
+    fn apply_fault(&mut self, fault: &Fault) -> Result<(), String> {
         self.trace.note(format_args!("fault {fault:?}"));
         match *fault {
             Fault::PowerCut(member) => {
@@ -323,9 +324,10 @@ impl World {
         for number in 0..self.members.len() {
             let was_broken = self.members[number].disk.broken.load(Ordering::SeqCst);
             // Also restart a joining member that failed to start because no peer responded.
-            if was_broken || number >= self.plan.members && self.members[number].refused().is_some()
+            if was_broken
+                || number >= self.plan.members && self.members[number].startup_error().is_some()
             {
-                self.happen(&Fault::PowerCut(number))?;
+                self.apply_fault(&Fault::PowerCut(number))?;
             }
             self.members[number].paused = false;
             self.members[number].speed = 1000;
@@ -336,32 +338,36 @@ impl World {
     }
 
     /// Waits until all members reach the same revision and their watchers have caught up.
-    fn agree(&mut self) -> Result<i64, String> {
-        let deadline = self.trace.now_ms() + AGREE_MS;
+    fn wait_for_convergence(&mut self) -> Result<i64, String> {
+        let deadline = self.trace.now_ms() + CONVERGENCE_TIMEOUT_MS;
         while self.trace.now_ms() < deadline {
             self.step()?;
-            let living =
-                || self.members.iter().filter(|member| member.belongs && !member.gave_up());
+            let live_members = || {
+                self.members
+                    .iter()
+                    .filter(|member| member.is_in_cluster && !member.has_stopped_on_corruption())
+            };
             let revisions: Vec<Option<i64>> =
-                living().map(|member| Some(member.handle()?.revision())).collect();
+                live_members().map(|member| Some(member.handle()?.revision())).collect();
             let Some(highest) =
                 check::convergence::agreed(&revisions, self.history.last_revision())
             else {
                 continue;
             };
             if self.operator.pending.is_empty()
-                && living().all(|member| member.watchers_caught_up(highest))
+                && live_members().all(|member| member.watchers_caught_up(highest))
             {
                 return Ok(highest);
             }
         }
-        let refused =
-            self.members.iter().find_map(|member| Some((member.number, member.refused()?)));
-        if let Some((number, refused)) = refused {
-            return Err(format!("start: member {number} does not start: {refused}"));
+        let failure =
+            self.members.iter().find_map(|member| Some((member.number, member.startup_error()?)));
+        if let Some((number, failure)) = failure {
+            return Err(format!("start: member {number} does not start: {failure}"));
         }
         Err(format!(
-            "agreement: {AGREE_MS} ms after all faults were healed, the members have not converged"
+            "agreement: {CONVERGENCE_TIMEOUT_MS} ms after all faults were healed, the members \
+             have not converged"
         ))
     }
 
@@ -372,8 +378,9 @@ impl World {
             self.members.iter().map(|member| member.watched.lock().clone()).collect();
         let parked: Vec<_> =
             self.members.iter().map(|member| member.parked.lock().clone()).collect();
-        check::check_watches(&watched, &parked, &self.past.lock())?;
-        check::leases::check(&self.leases.lock(), &watched)?;
+        check::check_watches(&watched, &parked, &self.historical_reads.lock())
+            .map_err(|error| error.to_string())?;
+        check::leases::check(&self.leases.lock(), &watched).map_err(|error| error.to_string())?;
         self.check_hashes(revision)?;
         // Checked last, so that a quarantine does not hide what the other checks find.
         match self.members.iter().find(|member| member.found_divergence()) {
@@ -386,7 +393,7 @@ impl World {
     }
 
     fn check_hashes(&mut self, revision: i64) -> Result<(), String> {
-        let deadline = self.trace.now_ms() + AGREE_MS;
+        let deadline = self.trace.now_ms() + CONVERGENCE_TIMEOUT_MS;
         loop {
             let responses = self.hashes()?;
             let comparable = check::convergence::comparable(&responses, revision);
@@ -394,7 +401,8 @@ impl World {
                 return check::convergence::check_hashes(
                     &responses,
                     comparable.unwrap_or(revision),
-                );
+                )
+                .map_err(|error| error.to_string());
             }
         }
     }
@@ -402,13 +410,17 @@ impl World {
     /// Each member's KV hash; `None` for a member that fails or does not respond.
     fn hashes(&mut self) -> Result<Vec<Option<pb::HashKvResponse>>, String> {
         let mut calls = vec![];
-        for member in self.members.iter().filter(|member| member.belongs && !member.gave_up()) {
+        for member in self
+            .members
+            .iter()
+            .filter(|member| member.is_in_cluster && !member.has_stopped_on_corruption())
+        {
             let result: Arc<Mutex<Option<pb::HashKvResponse>>> = Arc::default();
             calls.push(result.clone());
             if let Some(handle) = member.handle() {
                 member.spawn(async move {
-                    let hashed = handle.hash_kv(0).await.ok();
-                    *result.lock() = hashed;
+                    let response = handle.hash_kv(0).await.ok();
+                    *result.lock() = response;
                 });
             }
         }
@@ -423,22 +435,22 @@ impl World {
 struct Clients {
     seed: u64,
     purpose: u64,
-    many: u64,
+    count: u64,
     pause_ms: u64,
     with_leases: bool,
     history: Arc<History>,
     leases: Arc<Leases>,
     compacts: bool,
-    past: Arc<Mutex<Past>>,
+    historical_reads: Arc<Mutex<Past>>,
     trace: Arc<Trace>,
     closed: Arc<AtomicBool>,
 }
 
 impl Clients {
-    fn begin(self, member: usize, handle: &Handle) {
+    fn spawn(self, member: usize, handle: &Handle) {
         let random = |client| generator(self.seed, mix(self.purpose, client));
         let now = self.trace.now_ms();
-        for client in 0..self.many {
+        for client in 0..self.count {
             let name = format!("client {client} of member {member}, begun at {now}");
             let client = workload::client(
                 name,
@@ -447,7 +459,7 @@ impl Clients {
                 random(client),
                 self.pause_ms,
             );
-            tokio::spawn(until(self.closed.clone(), client));
+            tokio::spawn(run_until_closed(self.closed.clone(), client));
         }
         if self.with_leases {
             let name = format!("holder of leases of member {member}, begun at {now}");
@@ -456,29 +468,29 @@ impl Clients {
             let trace = self.trace.clone();
             let client =
                 leases::client(name, handle.clone(), history, leases, trace, random(1 << 32));
-            tokio::spawn(until(self.closed.clone(), client));
+            tokio::spawn(run_until_closed(self.closed.clone(), client));
         }
         let reader = historical_reads::reader(
             handle.clone(),
-            self.past.clone(),
+            self.historical_reads.clone(),
             self.trace.clone(),
             random(1 << 33),
         );
-        tokio::spawn(until(self.closed.clone(), reader));
+        tokio::spawn(run_until_closed(self.closed.clone(), reader));
         if self.compacts {
             let compactor = historical_reads::compactor(
                 handle.clone(),
-                self.past.clone(),
+                self.historical_reads.clone(),
                 self.trace.clone(),
                 random(1 << 34),
             );
-            tokio::spawn(until(self.closed.clone(), compactor));
+            tokio::spawn(run_until_closed(self.closed.clone(), compactor));
         }
     }
 }
 
 /// Runs `client` until `closed` is set.
-async fn until(closed: Arc<AtomicBool>, client: impl Future<Output = ()>) {
+async fn run_until_closed(closed: Arc<AtomicBool>, client: impl Future<Output = ()>) {
     let end = async {
         while !closed.load(Ordering::SeqCst) {
             tokio::time::sleep(Duration::from_millis(20)).await;

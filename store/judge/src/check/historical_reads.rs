@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, bail};
+
 use super::watch::States;
 use crate::history::{Entry, Key};
 
@@ -11,11 +13,13 @@ use crate::history::{Entry, Key};
 pub struct HistoricalRead {
     pub revision: i64,
     /// The keys returned; `None` if the read was rejected as compacted.
+    #[deprecated(note = "found=>entries")]
     pub found: Option<BTreeMap<Key, Entry>>,
 }
 
 /// The historical reads and compactions of a run.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Past=>ReadHistory")]
 pub struct Past {
     pub reads: Vec<HistoricalRead>,
     /// The highest revision in any compaction request, acknowledged or not.
@@ -23,23 +27,24 @@ pub struct Past {
 }
 
 /// Checks all reads against the known state at each revision.
-pub fn check(past: &Past, states: &States) -> Result<(), String> {
-    for look in &past.reads {
-        let revision = look.revision;
-        match &look.found {
-            None if revision >= past.compacted => {
-                return Err(format!(
+pub fn check(history: &Past, states: &States) -> Result<()> {
+    for read in &history.reads {
+        let revision = read.revision;
+        match &read.found {
+            None if revision >= history.compacted => {
+                bail!(
                     "past: revision {revision} was rejected, but revisions from {} on are not \
                      compacted",
-                    past.compacted
-                ));
+                    history.compacted
+                );
             }
             None => {}
-            Some(found) => match states.get(&revision) {
-                Some(Some(state)) if state != found => {
-                    return Err(format!(
-                        "past: a read at revision {revision} returned {found:?}, expected {state:?}"
-                    ));
+            Some(entries) => match states.get(&revision) {
+                Some(Some(state)) if state != entries => {
+                    bail!(
+                        "past: a read at revision {revision} returned {entries:?}, expected \
+                         {state:?}"
+                    );
                 }
                 _ => {}
             },

@@ -9,71 +9,77 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, anyhow};
+
 use super::model::Model;
 use super::watch::{Event, EventHistory};
 use crate::history::{Key, Operation, Outcome, Step, Value};
 
-/// Returns the history with each indeterminate request either given a response or dropped. `truth`
-/// must have no gaps and cover the revision of every response.
-pub fn settle(history: &[Operation], truth: &EventHistory) -> Result<Vec<Operation>, String> {
-    let (mut settled, mut open): (Vec<_>, Vec<_>) =
+/// Returns the history with each indeterminate request either given a response or dropped.
+/// `event_history` must have no gaps and cover the revision of every response.
+#[deprecated(note = "settle=>resolve")]
+pub fn settle(history: &[Operation], event_history: &EventHistory) -> Result<Vec<Operation>> {
+    let (mut resolved, mut unresolved): (Vec<_>, Vec<_>) =
         history.iter().cloned().partition(|operation| operation.end.is_some());
-    let writers: BTreeMap<i64, &Operation> =
-        history.iter().filter_map(|operation| Some((written(operation)?, operation))).collect();
-    let puts: BTreeMap<(Key, Value), i64> = truth
+    let writers: BTreeMap<i64, &Operation> = history
+        .iter()
+        .filter_map(|operation| Some((written_revision(operation)?, operation)))
+        .collect();
+    let puts: BTreeMap<(Key, Value), i64> = event_history
         .values()
         .flatten()
         .filter_map(|event| Some(((event.key, event.entry?.value), event.revision)))
         .collect();
     let mut model = Model::default();
-    let mut last_begin = 0;
-    for (revision, events) in truth {
-        let wanted = after(&model, *revision, events);
-        let fits = |operation: &Operation| {
-            let mut tried = model.clone();
-            let answer = tried.run(&operation.call);
-            (tried == wanted).then_some(answer)
+    let mut last_invocation = 0;
+    for (revision, events) in event_history {
+        let expected = apply_events(&model, *revision, events);
+        let matching_response = |operation: &Operation| {
+            let mut candidate = model.clone();
+            let response = candidate.run(&operation.call);
+            (candidate == expected).then_some(response)
         };
         if let Some(writer) = writers.get(revision) {
-            fits(writer).ok_or_else(|| {
-                format!("watchers received {events:?}, which does not match {writer:?}")
+            matching_response(writer).ok_or_else(|| {
+                anyhow!("watchers received {events:?}, which does not match {writer:?}")
             })?;
-            last_begin = last_begin.max(writer.begin);
+            last_invocation = last_invocation.max(writer.invoked_at);
         } else {
             // Written values are unique, so only deletes are ambiguous, and picking the earliest
             // matching request suffices.
-            let mut free = open
+            let mut candidates = unresolved
                 .iter()
                 .enumerate()
-                .filter(|(_, operation)| may_have_made(operation, events, &puts));
-            let found = free.find_map(|(place, operation)| Some((place, fits(operation)?)));
-            let (place, answer) = found
-                .ok_or_else(|| format!("watchers received {events:?}, which no request caused"))?;
-            let Operation { call, begin, .. } = open.remove(place);
+                .filter(|(_, operation)| may_have_caused(operation, events, &puts));
+            let cause = candidates
+                .find_map(|(index, operation)| Some((index, matching_response(operation)?)));
+            let (index, response) = cause
+                .ok_or_else(|| anyhow!("watchers received {events:?}, which no request caused"))?;
+            let Operation { call, invoked_at, .. } = unresolved.remove(index);
             // The request must be ordered after the writers of earlier revisions. Delaying its
             // start time keeps the search from trying it before them.
-            settled.push(Operation {
+            resolved.push(Operation {
                 call,
-                begin: begin.max(last_begin),
-                end: Some((u64::MAX, answer)),
+                invoked_at: invoked_at.max(last_invocation),
+                end: Some((u64::MAX, response)),
             });
         }
-        model = wanted;
+        model = expected;
     }
-    Ok(settled)
+    Ok(resolved)
 }
 
 /// The revision that a request created, according to its response.
-fn written(operation: &Operation) -> Option<i64> {
-    let (_, answer) = operation.end.as_ref()?;
-    answer
+fn written_revision(operation: &Operation) -> Option<i64> {
+    let (_, response) = operation.end.as_ref()?;
+    response
         .outcomes
         .iter()
         .any(|outcome| matches!(outcome, Outcome::Put | Outcome::Deleted(1..)))
-        .then_some(answer.revision)
+        .then_some(response.revision)
 }
 
-fn after(model: &Model, revision: i64, events: &[Event]) -> Model {
+fn apply_events(model: &Model, revision: i64, events: &[Event]) -> Model {
     let mut entries = model.entries.clone();
     for event in events {
         match event.entry {
@@ -86,7 +92,7 @@ fn after(model: &Model, revision: i64, events: &[Event]) -> Model {
 
 /// Whether the operation writes the first event's key, and none of its values was observed at
 /// another revision.
-fn may_have_made(
+fn may_have_caused(
     operation: &Operation,
     events: &[Event],
     puts: &BTreeMap<(Key, Value), i64>,
@@ -107,44 +113,47 @@ mod tests {
 
     /// A store with one key, its clients and a watcher.
     #[derive(Default)]
-    struct Story {
+    struct Scenario {
         model: Model,
         clock: u64,
         history: Vec<Operation>,
-        truth: EventHistory,
+        event_history: EventHistory,
     }
 
     fn single(step: Step) -> Call {
         Call { success: vec![step], ..Call::default() }
     }
 
-    impl Story {
-        fn asked(&mut self, call: Call) {
+    impl Scenario {
+        fn send_without_response(&mut self, call: Call) {
             self.clock += 2;
-            self.history.push(Operation { call, begin: self.clock, end: None });
+            self.history.push(Operation { call, invoked_at: self.clock, end: None });
         }
 
-        fn done(&mut self, call: &Call) -> crate::history::Answer {
+        fn execute(&mut self, call: &Call) -> crate::history::Answer {
             let previous = self.model.entries.get(&0).copied();
-            let answer = self.model.run(call);
+            let response = self.model.run(call);
             let event = Event {
                 key: 0,
                 entry: self.model.entries.get(&0).copied(),
-                revision: answer.revision,
+                revision: response.revision,
                 previous,
             };
-            self.truth.extend((event.entry != previous).then(|| (answer.revision, vec![event])));
-            answer
+            self.event_history
+                .extend((event.entry != previous).then(|| (response.revision, vec![event])));
+            response
         }
 
-        fn answered(&mut self, call: Call) {
+        fn send_with_response(&mut self, call: Call) {
             self.clock += 2;
-            let end = Some((self.clock + 1, self.done(&call)));
-            self.history.push(Operation { call, begin: self.clock, end });
+            let end = Some((self.clock + 1, self.execute(&call)));
+            self.history.push(Operation { call, invoked_at: self.clock, end });
         }
 
-        fn judged(&self) -> Result<(), String> {
-            linearizability::check(&settle(&self.history, &self.truth)?)
+        fn check(&self) -> Result<(), String> {
+            settle(&self.history, &self.event_history)
+                .and_then(|history| linearizability::check(&history))
+                .map_err(|error| error.to_string())
         }
     }
 
@@ -152,59 +161,59 @@ mod tests {
     /// requests before failing.
     #[test]
     fn stale_read_is_detected_despite_hundreds_of_indeterminate_requests() {
-        let mut story = Story::default();
-        (0..300).for_each(|_| story.asked(single(Step::Delete(0))));
+        let mut scenario = Scenario::default();
+        (0..300).for_each(|_| scenario.send_without_response(single(Step::Delete(0))));
         for value in 0..100 {
-            story.answered(single(Step::Put(0, value)));
-            story.done(&single(Step::Delete(0)));
+            scenario.send_with_response(single(Step::Put(0, value)));
+            scenario.execute(&single(Step::Delete(0)));
         }
-        let stale = story.model.clone();
-        story.answered(single(Step::Put(0, 100)));
-        assert_eq!(story.judged(), Ok(()));
-        story.model = stale;
-        story.answered(single(Step::Get(0)));
-        assert!(story.judged().is_err());
+        let stale = scenario.model.clone();
+        scenario.send_with_response(single(Step::Put(0, 100)));
+        assert_eq!(scenario.check(), Ok(()));
+        scenario.model = stale;
+        scenario.send_with_response(single(Step::Get(0)));
+        assert!(scenario.check().is_err());
     }
 
     #[test]
     fn request_whose_put_appears_later_is_not_matched_to_a_delete() {
-        let mut story = Story::default();
+        let mut scenario = Scenario::default();
         let either = Call {
             transaction: true,
             compares: vec![(0, 0)],
             success: vec![Step::Put(0, 2)],
             failure: vec![Step::Delete(0)],
         };
-        story.answered(single(Step::Put(0, 1)));
-        story.asked(either.clone());
-        story.asked(single(Step::Delete(0)));
-        story.done(&single(Step::Delete(0)));
-        story.done(&either);
-        story.answered(single(Step::Get(0)));
-        assert_eq!(story.judged(), Ok(()));
+        scenario.send_with_response(single(Step::Put(0, 1)));
+        scenario.send_without_response(either.clone());
+        scenario.send_without_response(single(Step::Delete(0)));
+        scenario.execute(&single(Step::Delete(0)));
+        scenario.execute(&either);
+        scenario.send_with_response(single(Step::Get(0)));
+        assert_eq!(scenario.check(), Ok(()));
     }
 
     #[test]
     fn write_observed_before_its_request_is_a_violation() {
-        let mut story = Story::default();
-        story.done(&single(Step::Put(0, 1)));
-        story.answered(single(Step::Get(0)));
-        assert!(story.judged().is_err(), "no request caused the write");
-        story.asked(single(Step::Put(0, 1)));
-        assert!(story.judged().is_err(), "the request was sent after the write was observed");
+        let mut scenario = Scenario::default();
+        scenario.execute(&single(Step::Put(0, 1)));
+        scenario.send_with_response(single(Step::Get(0)));
+        assert!(scenario.check().is_err(), "no request caused the write");
+        scenario.send_without_response(single(Step::Put(0, 1)));
+        assert!(scenario.check().is_err(), "the request was sent after the write was observed");
     }
 
     #[test]
     fn duplicate_write_or_mismatched_event_is_a_violation() {
-        let mut story = Story::default();
-        story.asked(single(Step::Put(0, 1)));
-        story.done(&single(Step::Put(0, 1)));
-        assert_eq!(story.judged(), Ok(()));
-        story.done(&single(Step::Put(0, 1)));
-        assert!(story.judged().is_err(), "twice");
-        let mut story = Story::default();
-        story.answered(single(Step::Put(0, 1)));
-        story.history[0].call = single(Step::Put(0, 2));
-        assert!(story.judged().is_err(), "the event's value differs from the request's value");
+        let mut scenario = Scenario::default();
+        scenario.send_without_response(single(Step::Put(0, 1)));
+        scenario.execute(&single(Step::Put(0, 1)));
+        assert_eq!(scenario.check(), Ok(()));
+        scenario.execute(&single(Step::Put(0, 1)));
+        assert!(scenario.check().is_err(), "twice");
+        let mut scenario = Scenario::default();
+        scenario.send_with_response(single(Step::Put(0, 1)));
+        scenario.history[0].call = single(Step::Put(0, 2));
+        assert!(scenario.check().is_err(), "the event's value differs from the request's value");
     }
 }

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::{Result, bail};
+
 use super::watch::Watched;
 use crate::history::Key;
 
@@ -18,18 +20,19 @@ pub struct Lease {
 }
 
 /// Checks that no watcher saw a leased key deleted before its TTL had elapsed.
-pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<(), String> {
+pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<()> {
     for message in watched.iter().flat_map(|watched| &watched.messages) {
         for event in message.events.iter().filter(|event| event.entry.is_none()) {
             let Some(lease) = leases.get(&event.key).filter(|lease| !lease.revoked) else {
                 continue;
             };
             if message.at_ms < lease.renewed_ms + lease.ttl_ms {
-                let early = lease.renewed_ms + lease.ttl_ms - message.at_ms;
-                return Err(format!(
-                    "lease: key {} expired {early} ms early, at {} ms: {lease:?}",
-                    event.key, message.at_ms
-                ));
+                let early_ms = lease.renewed_ms + lease.ttl_ms - message.at_ms;
+                bail!(
+                    "lease: key {} expired {early_ms} ms early, at {} ms: {lease:?}",
+                    event.key,
+                    message.at_ms
+                );
             }
         }
     }

@@ -8,33 +8,35 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use anyhow::{Result, bail};
+
 use super::model::Model;
 use crate::history::{Answer, Operation, Step};
 
 /// Searches for a linearization. The error describes where the search got stuck.
-pub fn check(history: &[Operation]) -> Result<(), String> {
+pub fn check(history: &[Operation]) -> Result<()> {
     let mut search = Search::new(history);
-    let mut path: Vec<Point> = Vec::new();
-    let mut now = Point::default();
-    let mut candidates = search.candidates(&now);
-    let mut stuck = now.clone();
-    let mut rest: Vec<Vec<Next>> = Vec::new();
-    while now.first < search.answered.len() {
+    let mut path: Vec<SearchState> = Vec::new();
+    let mut current = SearchState::default();
+    let mut candidates = search.candidates(&current);
+    let mut furthest = current.clone();
+    let mut untried: Vec<Vec<Candidate>> = Vec::new();
+    while current.prefix_len < search.completed.len() {
         let Some(next) = candidates.pop() else {
             let Some(before) = path.pop() else {
-                return Err(search.explain(&stuck));
+                bail!(search.explain(&furthest));
             };
-            now = before;
-            candidates = rest.pop().unwrap_or_default();
+            current = before;
+            candidates = untried.pop().unwrap_or_default();
             continue;
         };
-        let after = search.step(&now, next);
-        if search.seen.insert(after.clone()) {
-            path.push(std::mem::replace(&mut now, after));
-            rest.push(std::mem::take(&mut candidates));
-            candidates = search.candidates(&now);
-            if now.first > stuck.first {
-                stuck = now.clone();
+        let after = search.step(&current, next);
+        if search.visited.insert(after.clone()) {
+            path.push(std::mem::replace(&mut current, after));
+            untried.push(std::mem::take(&mut candidates));
+            candidates = search.candidates(&current);
+            if current.prefix_len > furthest.prefix_len {
+                furthest = current.clone();
             }
         }
     }
@@ -43,57 +45,57 @@ pub fn check(history: &[Operation]) -> Result<(), String> {
 
 /// A search state: the requests linearized so far and the resulting model.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Point {
+struct SearchState {
     /// All completed requests before this index are linearized.
-    first: usize,
-    /// Completed requests after `first` that are already linearized.
-    early: BTreeSet<usize>,
+    prefix_len: usize,
+    /// Completed requests after `prefix_len` that are already linearized.
+    out_of_order: BTreeSet<usize>,
     /// Indeterminate requests that are linearized.
-    unanswered: BTreeSet<usize>,
+    indeterminate: BTreeSet<usize>,
     model: Model,
 }
 
 /// A request that may come next.
 #[derive(Clone, Copy, Debug)]
-enum Next {
-    Answered(usize),
-    Unanswered(usize),
+enum Candidate {
+    Completed(usize),
+    Indeterminate(usize),
 }
 
 struct Search<'a> {
-    answered: Vec<(&'a Operation, u64, &'a Answer)>,
+    completed: Vec<(&'a Operation, u64, &'a Answer)>,
     /// For each index, the lowest revision in any response from that index on.
-    lowest: Vec<i64>,
-    unanswered: Vec<&'a Operation>,
-    seen: HashSet<Point>,
+    min_revisions: Vec<i64>,
+    indeterminate: Vec<&'a Operation>,
+    visited: HashSet<SearchState>,
 }
 
 impl<'a> Search<'a> {
     fn new(history: &'a [Operation]) -> Self {
-        let mut answered = Vec::new();
-        let mut unanswered = Vec::new();
+        let mut completed = Vec::new();
+        let mut indeterminate = Vec::new();
         for operation in history {
             match &operation.end {
-                Some((end, answer)) => answered.push((operation, *end, answer)),
+                Some((end, response)) => completed.push((operation, *end, response)),
                 // A read without a response constrains nothing.
                 None if operation
                     .call
                     .success
                     .iter()
                     .chain(&operation.call.failure)
-                    .any(writes) =>
+                    .any(is_write) =>
                 {
-                    unanswered.push(operation)
+                    indeterminate.push(operation)
                 }
                 None => {}
             }
         }
-        answered.sort_unstable_by_key(|(operation, ..)| operation.begin);
-        let mut lowest: Vec<i64> = vec![i64::MAX; answered.len() + 1];
-        for (place, (.., answer)) in answered.iter().enumerate().rev() {
-            lowest[place] = lowest[place + 1].min(answer.revision);
+        completed.sort_unstable_by_key(|(operation, ..)| operation.invoked_at);
+        let mut min_revisions: Vec<i64> = vec![i64::MAX; completed.len() + 1];
+        for (index, (.., response)) in completed.iter().enumerate().rev() {
+            min_revisions[index] = min_revisions[index + 1].min(response.revision);
         }
-        Self { answered, lowest, unanswered, seen: HashSet::new() }
+        Self { completed, min_revisions, indeterminate, visited: HashSet::new() }
     }
 
     /// The requests that may be linearized next: invoked before any remaining request completed,
@@ -102,88 +104,92 @@ impl<'a> Search<'a> {
     /// A request whose response matches is the only candidate. Responses carry the revision, so a
     /// read fits at no other revision, and no other request may take a write's revision.
     /// Indeterminate requests are tried only if nothing matches, and only if they change the state.
-    fn candidates(&self, point: &Point) -> Vec<Next> {
-        if self.is_too_far(point) {
+    fn candidates(&self, state: &SearchState) -> Vec<Candidate> {
+        if self.has_passed_a_response(state) {
             return vec![];
         }
         let mut first_end = u64::MAX;
-        let mut fitting = Vec::new();
-        for (number, (operation, end, answer)) in self.answered.iter().enumerate().skip(point.first)
+        let mut matching = Vec::new();
+        for (index, (operation, end, response)) in
+            self.completed.iter().enumerate().skip(state.prefix_len)
         {
-            if operation.begin > first_end {
+            if operation.invoked_at > first_end {
                 break;
             }
-            if !point.early.contains(&number) {
+            if !state.out_of_order.contains(&index) {
                 first_end = first_end.min(*end);
-                let mut after = point.model.clone();
-                if after.run(&operation.call) == **answer {
-                    fitting.push((after.revision, number, operation.begin));
+                let mut after = state.model.clone();
+                if after.run(&operation.call) == **response {
+                    matching.push((after.revision, index, operation.invoked_at));
                 }
             }
         }
         // Reads do not increment the revision, so they sort before writes.
-        if let Some((_, number, _)) = fitting.iter().filter(|(.., begin)| *begin < first_end).min()
+        if let Some((_, index, _)) =
+            matching.iter().filter(|(.., invoked_at)| *invoked_at < first_end).min()
         {
-            return vec![Next::Answered(*number)];
+            return vec![Candidate::Completed(*index)];
         }
-        let open = self.unanswered.iter().enumerate().filter(|(number, operation)| {
-            operation.begin < first_end && !point.unanswered.contains(number)
+        let pending = self.indeterminate.iter().enumerate().filter(|(index, operation)| {
+            operation.invoked_at < first_end && !state.indeterminate.contains(index)
         });
-        open.filter(|(_, operation)| changes(&point.model, operation))
-            .map(|(number, _)| Next::Unanswered(number))
+        pending
+            .filter(|(_, operation)| changes_state(&state.model, operation))
+            .map(|(index, _)| Candidate::Indeterminate(index))
             .collect()
     }
 
     /// Whether a remaining response has a revision that the model has already passed. Revisions
     /// only increase.
-    fn is_too_far(&self, point: &Point) -> bool {
-        let behind = point.early.last().map_or(point.first, |last| last + 1);
-        let mut between = (point.first..behind).filter(|number| !point.early.contains(number));
-        self.lowest[behind] < point.model.revision
-            || between.any(|number| self.answered[number].2.revision < point.model.revision)
+    fn has_passed_a_response(&self, state: &SearchState) -> bool {
+        let tail_start = state.out_of_order.last().map_or(state.prefix_len, |last| last + 1);
+        let mut between =
+            (state.prefix_len..tail_start).filter(|index| !state.out_of_order.contains(index));
+        self.min_revisions[tail_start] < state.model.revision
+            || between.any(|index| self.completed[index].2.revision < state.model.revision)
     }
 
-    fn step(&self, point: &Point, next: Next) -> Point {
-        let mut after = point.clone();
+    fn step(&self, state: &SearchState, next: Candidate) -> SearchState {
+        let mut after = state.clone();
         match next {
-            Next::Answered(number) => {
-                after.model.run(&self.answered[number].0.call);
-                after.early.insert(number);
-                while after.early.remove(&after.first) {
-                    after.first += 1;
+            Candidate::Completed(index) => {
+                after.model.run(&self.completed[index].0.call);
+                after.out_of_order.insert(index);
+                while after.out_of_order.remove(&after.prefix_len) {
+                    after.prefix_len += 1;
                 }
             }
-            Next::Unanswered(number) => {
-                after.model.run(&self.unanswered[number].call);
-                after.unanswered.insert(number);
+            Candidate::Indeterminate(index) => {
+                after.model.run(&self.indeterminate[index].call);
+                after.indeterminate.insert(index);
             }
         }
         after
     }
 
-    fn explain(&self, stuck: &Point) -> String {
-        let left = self
-            .answered
+    fn explain(&self, furthest: &SearchState) -> String {
+        let remaining = self
+            .completed
             .iter()
             .enumerate()
-            .skip(stuck.first)
-            .filter(|(number, _)| !stuck.early.contains(number));
+            .skip(furthest.prefix_len)
+            .filter(|(index, _)| !furthest.out_of_order.contains(index));
         let next: Vec<String> =
-            left.take(4).map(|(_, (operation, ..))| format!("  {operation:?}\n")).collect();
+            remaining.take(4).map(|(_, (operation, ..))| format!("  {operation:?}\n")).collect();
         format!(
             "no order explains the responses: after {:?} none of these fits:\n{}",
-            stuck.model,
+            furthest.model,
             next.concat()
         )
     }
 }
 
-fn changes(model: &Model, operation: &Operation) -> bool {
+fn changes_state(model: &Model, operation: &Operation) -> bool {
     let mut after = model.clone();
     after.run(&operation.call);
     after.revision != model.revision
 }
 
-fn writes(step: &Step) -> bool {
+fn is_write(step: &Step) -> bool {
     !matches!(step, Step::Get(_))
 }

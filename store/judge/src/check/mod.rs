@@ -10,23 +10,25 @@ pub mod linearizability;
 pub mod model;
 pub mod watch;
 
+use anyhow::Result;
+
 use self::historical_reads::Past;
 use self::watch::{EventHistory, Watched};
 
 /// Checks the all-key and single-key watchers individually and against each other, then checks the
 /// historical reads against them. Returns the merged event history.
 pub fn check_watches(
-    of_all: &[Watched],
-    of_one_key: &[Watched],
-    past: &Past,
-) -> Result<EventHistory, String> {
-    let observed = of_all.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
-    let truth = watch::merge(&observed);
-    for (watched, observed) in of_all.iter().zip(&observed) {
-        watch::check_against(watched, observed, &truth, past.compacted)?;
+    range_watchers: &[Watched],
+    key_watchers: &[Watched],
+    reads: &Past,
+) -> Result<EventHistory> {
+    let observed = range_watchers.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
+    let event_history = watch::merge(&observed);
+    for (watched, observed) in range_watchers.iter().zip(&observed) {
+        watch::check_against(watched, observed, &event_history, reads.compacted)?;
     }
-    of_one_key.iter().try_for_each(|watched| watch::check_one_key(watched, &truth))?;
-    let states = watch::check_history(&truth, &observed, past.compacted)?;
-    historical_reads::check(past, &states)?;
-    Ok(truth)
+    key_watchers.iter().try_for_each(|watched| watch::check_one_key(watched, &event_history))?;
+    let states = watch::check_history(&event_history, &observed, reads.compacted)?;
+    historical_reads::check(reads, &states)?;
+    Ok(event_history)
 }

@@ -22,25 +22,35 @@ impl Default for Model {
 impl Model {
     /// Executes a request atomically, creating at most one revision.
     pub fn run(&mut self, call: &Call) -> Answer {
-        let modified = |key: &Key| self.entries.get(key).map_or(0, |entry| entry.modified);
-        let succeeded = call.compares.iter().all(|(key, revision)| modified(key) == *revision);
+        let mod_revision = |key: &Key| self.entries.get(key).map_or(0, |entry| entry.mod_revision);
+        let succeeded = call.compares.iter().all(|(key, revision)| mod_revision(key) == *revision);
         let steps = if succeeded { &call.success } else { &call.failure };
-        let next = self.revision + 1;
+        let next_revision = self.revision + 1;
         let mut changed = false;
-        let outcomes = steps.iter().map(|step| self.step(step, next, &mut changed)).collect();
+        let outcomes =
+            steps.iter().map(|step| self.step(step, next_revision, &mut changed)).collect();
         self.revision += i64::from(changed);
         Answer { revision: self.revision, succeeded, outcomes }
     }
 
-    fn step(&mut self, step: &Step, next: i64, changed: &mut bool) -> Outcome {
+    fn step(&mut self, step: &Step, next_revision: i64, changed: &mut bool) -> Outcome {
         match step {
             Step::Put(key, value) => {
                 *changed = true;
-                let fresh = Entry { value: *value, created: next, modified: next, version: 1 };
-                let renew = |entry: &mut Entry| {
-                    *entry = Entry { created: entry.created, version: entry.version + 1, ..fresh }
+                let created_entry = Entry {
+                    value: *value,
+                    create_revision: next_revision,
+                    mod_revision: next_revision,
+                    version: 1,
                 };
-                self.entries.entry(*key).and_modify(renew).or_insert(fresh);
+                let update = |entry: &mut Entry| {
+                    *entry = Entry {
+                        create_revision: entry.create_revision,
+                        version: entry.version + 1,
+                        ..created_entry
+                    }
+                };
+                self.entries.entry(*key).and_modify(update).or_insert(created_entry);
                 Outcome::Put
             }
             Step::Delete(key) => {

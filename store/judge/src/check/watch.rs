@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use anyhow::{Result, anyhow, bail};
+
 use crate::history::{Entry, Key};
 
 /// The key that single-key watchers watch.
@@ -35,10 +37,12 @@ pub struct Message {
 
 /// The messages that one watcher received.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Watched=>WatchLog")]
 pub struct Watched {
     /// Identifies the watcher in error messages.
     pub name: String,
     /// The start revision.
+    #[deprecated(note = "from=>start_revision")]
     pub from: i64,
     /// All messages, across connections, members and restarts.
     pub messages: Vec<Message>,
@@ -65,39 +69,40 @@ impl Observed {
 pub type States = BTreeMap<i64, Option<BTreeMap<Key, Entry>>>;
 
 /// Checks one watcher in isolation and returns the history that it observed.
-pub fn check(watched: &Watched) -> Result<Observed, String> {
-    let wrong =
-        |what: &str, at: i64| Err(format!("watch: {} {what} at revision {at}", watched.name));
+pub fn check(watched: &Watched) -> Result<Observed> {
+    let violation = |problem: &str, revision: i64| {
+        Err(anyhow!("watch: {} {problem} at revision {revision}", watched.name))
+    };
     let mut result = Observed::default();
     let mut last = watched.from - 1;
     let mut last_revision = watched.from - 1;
     for message in &watched.messages {
         if message.compacted {
             if message.revision <= last_revision {
-                return wrong("was denied history that was not compacted", last_revision + 1);
+                return violation("was denied history that was not compacted", last_revision + 1);
             }
             result.lost.push(last_revision + 1..=message.revision);
             last = last.max(message.revision);
         }
         for event in &message.events {
             if event.revision <= last_revision {
-                return wrong(
+                return violation(
                     "received an event that an earlier bookmark or message covered",
                     event.revision,
                 );
             }
             if event.revision < last {
-                return wrong("received an event out of order", event.revision);
+                return violation("received an event out of order", event.revision);
             }
             last = event.revision;
-            let same: &mut Vec<Event> = result.events.entry(event.revision).or_default();
-            if same.iter().any(|known| known.key == event.key) {
-                return wrong("received an event twice", event.revision);
+            let revision_events: &mut Vec<Event> = result.events.entry(event.revision).or_default();
+            if revision_events.iter().any(|earlier| earlier.key == event.key) {
+                return violation("received an event twice", event.revision);
             }
-            same.push(event.clone());
+            revision_events.push(event.clone());
         }
         if message.revision < last {
-            return wrong(
+            return violation(
                 "received a message whose revision is lower than that of its events",
                 message.revision,
             );
@@ -110,58 +115,54 @@ pub fn check(watched: &Watched) -> Result<Observed, String> {
 /// Merges the histories of all watchers. For each revision, keeps the version with the most
 /// previous values.
 pub fn merge(observed: &[Observed]) -> EventHistory {
-    let known = |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
-    let mut truth = EventHistory::new();
+    let previous_count =
+        |events: &[Event]| events.iter().filter(|event| event.previous.is_some()).count();
+    let mut event_history = EventHistory::new();
     for (revision, events) in observed.iter().flat_map(|observed| &observed.events) {
-        let merged: &mut Vec<Event> = truth.entry(*revision).or_default();
-        if merged.is_empty() || known(merged) < known(events) {
+        let merged: &mut Vec<Event> = event_history.entry(*revision).or_default();
+        if merged.is_empty() || previous_count(merged) < previous_count(events) {
             merged.clone_from(events);
         }
     }
-    truth
+    event_history
 }
 
 /// Whether two event lists match. A previous value that was compacted may be missing.
-fn agree(one: &[Event], truth: &[Event], compacted: i64) -> bool {
-    let same = |(one, truth): (&Event, &Event)| {
-        let without = one.previous.is_none() && one.revision <= compacted;
-        one == truth || without && *one == Event { previous: None, ..truth.clone() }
+fn events_match(received: &[Event], expected: &[Event], compacted: i64) -> bool {
+    let is_match = |(received, expected): (&Event, &Event)| {
+        let previous_compacted = received.previous.is_none() && received.revision <= compacted;
+        received == expected
+            || previous_compacted && *received == Event { previous: None, ..expected.clone() }
     };
-    one.len() == truth.len() && one.iter().zip(truth).all(same)
+    received.len() == expected.len() && received.iter().zip(expected).all(is_match)
 }
 
-/// Checks that a watcher received exactly the events in `truth`, up to its last revision.
+/// Checks that a watcher received exactly the events in `event_history`, up to its last revision.
 /// `compacted` is the highest revision in any compaction request.
 pub fn check_against(
     watched: &Watched,
     observed: &Observed,
-    truth: &EventHistory,
+    event_history: &EventHistory,
     compacted: i64,
-) -> Result<(), String> {
-    let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
-    for (revision, events) in truth
-        .range(watched.from..=upto.max(watched.from))
-        .filter(|(revision, _)| **revision <= upto)
+) -> Result<()> {
+    let last_revision = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
+    for (revision, events) in event_history
+        .range(watched.from..=last_revision.max(watched.from))
+        .filter(|(revision, _)| **revision <= last_revision)
     {
         match observed.events.get(revision) {
             None if observed.has_lost(*revision) => {}
             None => {
-                return Err(format!(
-                    "watch: {} missed revision {revision}: {events:?}",
-                    watched.name
-                ));
+                bail!("watch: {} missed revision {revision}: {events:?}", watched.name);
             }
-            Some(known) if !agree(known, events, compacted) => {
-                return Err(format!(
-                    "watch: {} received {known:?}, expected {events:?}",
-                    watched.name
-                ));
+            Some(received) if !events_match(received, events, compacted) => {
+                bail!("watch: {} received {received:?}, expected {events:?}", watched.name);
             }
             Some(_) => {}
         }
     }
-    match observed.events.keys().find(|revision| !truth.contains_key(revision)) {
-        Some(revision) => Err(format!(
+    match observed.events.keys().find(|revision| !event_history.contains_key(revision)) {
+        Some(revision) => Err(anyhow!(
             "watch: {} received revision {revision}, which no other watcher received",
             watched.name
         )),
@@ -171,13 +172,13 @@ pub fn check_against(
 
 /// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last
 /// revision.
-pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), String> {
+pub fn check_one_key(watched: &Watched, event_history: &EventHistory) -> Result<()> {
     let observed = check(watched)?;
-    let upto = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
+    let last_revision = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in
-        truth.range(..=upto).filter(|(revision, _)| !observed.has_lost(**revision))
+        event_history.range(..=last_revision).filter(|(revision, _)| !observed.has_lost(**revision))
     {
-        let wanted: Vec<_> = events
+        let expected: Vec<_> = events
             .iter()
             .filter(|event| event.key == ONE_KEY)
             .map(|event| (event.key, event.entry))
@@ -189,11 +190,11 @@ pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), Stri
             .flatten()
             .map(|event| (event.key, event.entry))
             .collect();
-        if received != wanted {
-            return Err(format!(
-                "watch: {} received {received:?} at revision {revision}, expected {wanted:?}",
+        if received != expected {
+            bail!(
+                "watch: {} received {received:?} at revision {revision}, expected {expected:?}",
                 watched.name
-            ));
+            );
         }
     }
     Ok(())
@@ -202,44 +203,45 @@ pub fn check_one_key(watched: &Watched, truth: &EventHistory) -> Result<(), Stri
 /// Replays the history and checks that each previous value is correct and no revision is missing,
 /// unless every watcher lost it to compaction. Returns the state at each revision.
 pub fn check_history(
-    truth: &EventHistory,
+    event_history: &EventHistory,
     observed: &[Observed],
     compacted: i64,
-) -> Result<States, String> {
+) -> Result<States> {
     let mut entries: BTreeMap<Key, Entry> = BTreeMap::new();
     let mut states = States::from([(1, Some(entries.clone()))]);
     // After a gap, only the state of these keys is known.
-    let mut known: Option<BTreeSet<Key>> = None;
+    let mut known_keys: Option<BTreeSet<Key>> = None;
     let mut expected = 2;
-    for (revision, events) in truth {
+    for (revision, events) in event_history {
         if let Some(missing) = (expected..*revision)
             .find(|missing| !observed.iter().all(|observed| observed.has_lost(*missing)))
         {
-            return Err(format!("watch: revision {missing} is missing from history"));
+            bail!("watch: revision {missing} is missing from history");
         }
         if *revision > expected {
-            known = Some(BTreeSet::new());
+            known_keys = Some(BTreeSet::new());
         }
         expected = revision + 1;
         for event in events {
-            let judged = known.as_ref().is_none_or(|known| known.contains(&event.key));
+            let is_known =
+                known_keys.as_ref().is_none_or(|known_keys| known_keys.contains(&event.key));
             let before = entries.get(&event.key);
-            let without = event.previous.is_none() && *revision <= compacted;
-            if judged && !without && before != event.previous.as_ref() {
-                return Err(format!(
+            let previous_compacted = event.previous.is_none() && *revision <= compacted;
+            if is_known && !previous_compacted && before != event.previous.as_ref() {
+                bail!(
                     "watch: at revision {revision} the previous value should be {before:?}: \
                      {event:?}"
-                ));
+                );
             }
-            if let Some(known) = &mut known {
-                known.insert(event.key);
+            if let Some(known_keys) = &mut known_keys {
+                known_keys.insert(event.key);
             }
             match event.entry {
                 Some(entry) => drop(entries.insert(event.key, entry)),
                 None => drop(entries.remove(&event.key)),
             }
         }
-        states.insert(*revision, known.is_none().then(|| entries.clone()));
+        states.insert(*revision, known_keys.is_none().then(|| entries.clone()));
     }
     Ok(states)
 }

@@ -18,30 +18,32 @@ const PARTS: u64 = 8;
 /// Cuts the power at each millisecond from a request until after its response. Every write that a
 /// client could have observed must survive.
 pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> Result<()> {
-    let (mut cluster, [lone]) = Cluster::led(root, |_| {})?;
+    let (mut cluster, [member]) = Cluster::start_with_leader(root, |_| {})?;
     let mut lost = 0;
-    let mut answered = 0;
-    for moment in 1..SYNC_MS + 4 {
-        *cluster.members[lone].disk.stall_ms.lock() = SYNC_MS;
-        let before = cluster.at(lone)?.revision();
-        let write = cluster.begin_put(lone, "key")?;
-        cluster.pass(moment);
-        let is_answered = write.take().transpose()?.is_some();
-        let acknowledged = cluster.at(lone)?.revision().max(before + i64::from(is_answered));
-        cluster.stop(lone)?;
-        cluster.restart(lone, |_| {})?;
-        let (after, _) = cluster.contents(lone)?;
+    let mut acknowledged_count = 0;
+    for elapsed_ms in 1..SYNC_MS + 4 {
+        *cluster.members[member].disk.stall_ms.lock() = SYNC_MS;
+        let before = cluster.running_handle(member)?.revision();
+        let write = cluster.start_put(member, "key")?;
+        cluster.advance(elapsed_ms);
+        let is_acknowledged = write.take().transpose()?.is_some();
+        let acknowledged =
+            cluster.running_handle(member)?.revision().max(before + i64::from(is_acknowledged));
+        cluster.stop(member)?;
+        cluster.restart(member, |_| {})?;
+        let (after, _) = cluster.contents(member)?;
         ensure!(
             after >= acknowledged,
-            "revision {acknowledged} was visible {moment} ms after a write, but only revision \
+            "revision {acknowledged} was visible {elapsed_ms} ms after a write, but only revision \
              {after} survived"
         );
         lost += u32::from(after == before);
-        answered += u32::from(is_answered);
+        acknowledged_count += u32::from(is_acknowledged);
     }
     ensure!(
-        lost > 0 && answered > 0,
-        "expected power cuts both before and after the sync: {lost} lost, {answered} acknowledged"
+        lost > 0 && acknowledged_count > 0,
+        "expected power cuts both before and after the sync: {lost} lost, {acknowledged_count} \
+         acknowledged"
     );
     Ok(())
 }
@@ -49,31 +51,32 @@ pub fn single_member_keeps_acknowledged_writes_after_power_loss(root: &Path) -> 
 /// Defragmentation flushes data that was only durable in the log. The new SST files take effect
 /// once RocksDB's MANIFEST lists them; the crash keeps none, part or all of that update.
 pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) -> Result<()> {
-    let mut found = BTreeSet::new();
+    let mut revisions = BTreeSet::new();
     for part in 0..=PARTS {
-        let (mut cluster, [lone]) = Cluster::led(&root.join(part.to_string()), |_| {})?;
+        let (mut cluster, [member]) =
+            Cluster::start_with_leader(&root.join(part.to_string()), |_| {})?;
         let defragment = |cluster: &mut Cluster| -> Result<u64> {
-            cluster.call(lone, |handle| async move { handle.defragment().await })??;
-            Ok(std::fs::metadata(manifest_path(&cluster.members[lone].data_dir())?)?.len())
+            cluster.call(member, |handle| async move { handle.defragment().await })??;
+            Ok(std::fs::metadata(manifest_path(&cluster.members[member].data_dir())?)?.len())
         };
-        cluster.write(lone, "key", 3)?;
-        let begin = defragment(&mut cluster)?;
-        cluster.write(lone, "key", 3)?;
-        cluster.call(lone, |handle| async move {
+        cluster.write(member, "key", 3)?;
+        let start = defragment(&mut cluster)?;
+        cluster.write(member, "key", 3)?;
+        cluster.call(member, |handle| async move {
             handle.compact(pb::CompactionRequest { revision: 6, physical: false }).await
         })??;
-        let before = cluster.contents(lone)?;
+        let before = cluster.contents(member)?;
         let end = defragment(&mut cluster)?;
 
-        cluster.stop(lone)?;
-        let data_dir = cluster.members[lone].data_dir();
+        cluster.stop(member)?;
+        let data_dir = cluster.members[member].data_dir();
         std::fs::File::options()
             .write(true)
             .open(manifest_path(&data_dir)?)?
-            .set_len(begin + (end - begin) * part / PARTS)?;
-        found.insert(open_state(&data_dir)?.current_revision());
-        cluster.restart(lone, |_| {})?;
-        let after = cluster.contents(lone)?;
+            .set_len(start + (end - start) * part / PARTS)?;
+        revisions.insert(open_state(&data_dir)?.current_revision());
+        cluster.restart(member, |_| {})?;
+        let after = cluster.contents(member)?;
         ensure!(
             after == before,
             "revision and hash changed from {before:?} to {after:?} with {part}/{PARTS} of the \
@@ -81,17 +84,17 @@ pub fn crash_during_defragmentation_applies_entries_exactly_once(root: &Path) ->
         );
     }
     ensure!(
-        found == BTreeSet::from([4, 7]),
-        "expected states from before and after the flush, found revisions {found:?}"
+        revisions == BTreeSet::from([4, 7]),
+        "expected states from before and after the flush, found revisions {revisions:?}"
     );
     Ok(())
 }
 
 fn manifest_path(data_dir: &Path) -> Result<PathBuf> {
-    let named = |directory: PathBuf| -> Result<PathBuf> {
+    let resolve_current = |directory: PathBuf| -> Result<PathBuf> {
         let name =
             std::fs::read_to_string(directory.join("CURRENT")).context("nothing is named")?;
         Ok(directory.join(name.trim()))
     };
-    named(named(data_dir.join("state"))?)
+    resolve_current(resolve_current(data_dir.join("state"))?)
 }

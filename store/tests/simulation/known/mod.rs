@@ -26,6 +26,6 @@ const TRIALS: [(&str, Trial<anyhow::Error>); 7] = [
 ];
 
 /// Runs all trials of known bugs.
-pub fn all() -> ExitCode {
+pub fn run_all() -> ExitCode {
     trial::run("known faults", &TRIALS)
 }

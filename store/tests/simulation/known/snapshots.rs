@@ -27,10 +27,10 @@ use crate::trial::PANICS;
 const USER: &str = "user";
 
 /// A log ID with the index of a member's last entry, but the next term.
-fn contradiction(cluster: &Cluster, number: usize) -> LogId {
+fn conflicting_log_id(cluster: &Cluster, number: usize) -> LogId {
     LogId {
         leader_id: LeaderId { term: cluster.terms()[number] + 1, node_id: 1 },
-        index: cluster.synced(number),
+        index: cluster.last_synced_index(number),
     }
 }
 
@@ -50,30 +50,32 @@ fn forge(data_dir: &Path, log_id: LogId) -> Result<State> {
 
 /// The snapshot has a later term and ends exactly at the follower's commit index.
 pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -> Result<()> {
-    let (mut cluster, [leader, follower, _]) = Cluster::led(root, slow_elections)?;
+    let (mut cluster, [leader, follower, _]) = Cluster::start_with_leader(root, slow_elections)?;
     cluster.write(leader, "key", 3)?;
     let (revision, _) = cluster.contents(follower)?;
-    let log_id = contradiction(&cluster, follower);
+    let log_id = conflicting_log_id(&cluster, follower);
     let applied =
         cluster.call(follower, |handle| async move { handle.status().await })??.raft_applied_index;
     ensure!(applied == log_id.index, "the follower has applied {applied} of {}", log_id.index);
 
     let vote = Vote { leader_id: log_id.leader_id, committed: true };
     let mut outgoing = Outgoing::new(&forge(&root.join("forged"), log_id)?, Some(&vote))?;
-    let parts =
+    let chunks =
         std::iter::from_fn(|| outgoing.next_chunk().transpose()).collect::<Result<Vec<_>, _>>()?;
-    let connector =
-        Connector::over(Arc::new(Dialer { network: cluster.network.clone(), member: leader }));
-    let answer = cluster.call(leader, |_| async move {
+    let connector = Connector::with_transport(Arc::new(Dialer {
+        network: cluster.network.clone(),
+        member: leader,
+    }));
+    let response = cluster.call(leader, |_| async move {
         let mut peer = PeerClient::new(connector.channel(&format!("http://{}:1", host(follower))));
-        peer.snapshot(futures::stream::iter(parts)).await
+        peer.snapshot(futures::stream::iter(chunks)).await
     })?;
-    ensure!(answer.is_err(), "the conflicting snapshot was accepted");
-    let handle = cluster.at(follower)?;
+    ensure!(response.is_err(), "the conflicting snapshot was accepted");
+    let handle = cluster.running_handle(follower)?;
     cluster.wait("end of the follower", |_| handle.failed().now_or_never())?;
     let panics = std::mem::take(&mut *PANICS.lock());
     ensure!(
-        matches!(&panics[..], [why] if why.contains("contradicts locally committed")),
+        matches!(&panics[..], [reason] if reason.contains("contradicts locally committed")),
         "the follower stopped for another reason: {panics:?}"
     );
     ensure!(handle.revision() == revision, "the follower's state was replaced");
@@ -82,20 +84,20 @@ pub fn conflicting_snapshot_stops_the_member_and_is_not_installed(root: &Path) -
     cluster.write(leader, "key", 1)?;
     cluster.stop(follower)?;
     cluster.restart(follower, slow_elections)?;
-    cluster.agree()
+    cluster.check_convergence()
 }
 
 /// Simulates a crash just after a conflicting snapshot was installed.
 pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> Result<()> {
-    let (mut cluster, [leader, follower, _]) = Cluster::led(root, slow_elections)?;
+    let (mut cluster, [leader, follower, _]) = Cluster::start_with_leader(root, slow_elections)?;
     cluster.write(leader, "key", 3)?;
-    cluster.agree()?;
-    let log_id = contradiction(&cluster, follower);
+    cluster.check_convergence()?;
+    let log_id = conflicting_log_id(&cluster, follower);
     cluster.stop(follower)?;
     forge(&cluster.members[follower].data_dir(), log_id)?;
     let started = cluster.restart(follower, slow_elections);
     ensure!(
-        started.as_ref().is_err_and(|why| why.to_string().contains("not at a greater index")),
+        started.as_ref().is_err_and(|reason| reason.to_string().contains("not at a greater index")),
         "unexpected startup result: {started:?}"
     );
     Ok(())
@@ -104,11 +106,11 @@ pub fn member_does_not_start_if_state_conflicts_with_last_entry(root: &Path) -> 
 /// While a follower is partitioned, a user loses one role and gains another. Each member authorizes
 /// writes independently, so a member that kept the old role would diverge.
 pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Result<()> {
-    let forgetful = |options: &mut Options| {
+    let short_log = |options: &mut Options| {
         slow_elections(options);
         (options.flush_entries, options.keep_entries) = (10, 0);
     };
-    let (mut cluster, [leader, follower, _]) = Cluster::led(root, forgetful)?;
+    let (mut cluster, [leader, follower, _]) = Cluster::start_with_leader(root, short_log)?;
     let add = |name: &str| {
         Change::UserAdd(pb::AuthUserAddRequest { name: name.into(), ..Default::default() })
     };
@@ -119,46 +121,49 @@ pub fn member_authorizes_with_users_and_roles_from_snapshot(root: &Path) -> Resu
     )?;
     change(&mut cluster, leader, role("old"))?;
     ensure!(
-        may(&mut cluster, follower, "old")? == [true; 2],
+        permissions(&mut cluster, follower, "old")? == [true; 2],
         "the initial role does not grant read and write access"
     );
 
     // Reset the connections, so that no entries are buffered for the follower during the partition.
     cluster.network.reset(leader, follower);
-    cluster.pass(1);
+    cluster.advance(1);
     cluster.network.set_cut(leader, follower, true);
-    let last = cluster.synced(follower);
+    let last = cluster.last_synced_index(follower);
     let revoke = Change::UserRevokeRole(pb::AuthUserRevokeRoleRequest {
         name: USER.into(),
         role: "old".into(),
     });
     change(&mut cluster, leader, role("new").into_iter().chain([revoke]))?;
-    let changed = cluster.synced(leader);
+    let changed = cluster.last_synced_index(leader);
     cluster.write(leader, "key", 20)?;
-    let handle = cluster.at(leader)?;
+    let handle = cluster.running_handle(leader)?;
     cluster.wait("purge of the changes", |_| {
-        handle.first_log_index().ok().filter(|begin| *begin > changed)
+        handle.first_log_index().ok().filter(|first_index| *first_index > changed)
     })?;
     ensure!(
-        cluster.synced(follower) == last,
+        cluster.last_synced_index(follower) == last,
         "the follower received the changes during the partition"
     );
     cluster.network.heal();
     cluster.wait("snapshot", |cluster| {
-        cluster.at(follower).ok().filter(|behind| behind.revision() == handle.revision())
+        cluster
+            .running_handle(follower)
+            .ok()
+            .filter(|behind| behind.revision() == handle.revision())
     })?;
 
     for number in [follower, leader] {
         ensure!(
-            may(&mut cluster, number, "old")? == [false; 2],
+            permissions(&mut cluster, number, "old")? == [false; 2],
             "member {number} still honors the revoked role"
         );
         ensure!(
-            may(&mut cluster, number, "new")? == [true; 2],
+            permissions(&mut cluster, number, "new")? == [true; 2],
             "member {number} does not honor the newly granted role"
         );
     }
-    cluster.agree()
+    cluster.check_convergence()
 }
 
 fn grant(user: &str, role: &str) -> Change {
@@ -188,10 +193,10 @@ fn change(
 }
 
 /// Returns whether a member permits the user to read and to write a key.
-fn may(cluster: &mut Cluster, number: usize, key: &'static str) -> Result<[bool; 2]> {
-    let allowed = |answer: Result<(), Error>| match answer {
+fn permissions(cluster: &mut Cluster, number: usize, key: &'static str) -> Result<[bool; 2]> {
+    let allowed = |response: Result<(), Error>| match response {
         Err(Error::PermissionDenied) => Ok(false),
-        answer => answer.map(|()| true),
+        response => response.map(|()| true),
     };
     let (read, written) = cluster.call(number, |handle| async move {
         let user = handle.on_behalf_of(Caller::User { name: USER.into(), revision: None });

@@ -37,56 +37,62 @@ pub fn put(key: &'static str) -> pb::PutRequest {
 }
 
 impl Cluster {
-    /// Starts `MANY` members and returns their indexes, beginning with the leader.
-    pub fn led<const MANY: usize>(
+    /// Starts `COUNT` members and returns their indexes, beginning with the leader.
+    pub fn start_with_leader<const COUNT: usize>(
         root: &Path,
         change: fn(&mut Options),
-    ) -> Result<(Self, [usize; MANY])> {
-        let mut cluster = Self::start(root, MANY, change).map_err(anyhow::Error::msg)?;
+    ) -> Result<(Self, [usize; COUNT])> {
+        let mut cluster = Self::start(root, COUNT, change).map_err(anyhow::Error::msg)?;
         let leader = cluster.leader().map_err(anyhow::Error::msg)?;
-        Ok((cluster, std::array::from_fn(|place| (leader + place) % MANY)))
+        Ok((cluster, std::array::from_fn(|index| (leader + index) % COUNT)))
     }
 
     /// Returns a member's handle. Fails if it is not running.
-    pub fn at(&self, number: usize) -> Result<Handle> {
+    pub fn running_handle(&self, number: usize) -> Result<Handle> {
         self.handle(number).map_err(anyhow::Error::msg)
     }
 
-    /// Advances the simulation until `found` returns a value.
-    pub fn wait<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> Result<T> {
-        self.until(what, found).map_err(anyhow::Error::msg)
+    /// Advances the simulation until `condition` returns a value.
+    pub fn wait<T>(
+        &mut self,
+        description: &str,
+        condition: impl Fn(&Self) -> Option<T>,
+    ) -> Result<T> {
+        self.until(description, condition).map_err(anyhow::Error::msg)
     }
 
     /// Starts a request on a member without advancing the simulation.
-    pub fn begin<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
+    pub fn start_request<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         number: usize,
-        request: impl FnOnce(Handle) -> Answer,
+        request: impl FnOnce(Handle) -> F,
     ) -> Result<PendingResponse<T>> {
         let result = Arc::new(Mutex::new(None));
         let slot = result.clone();
-        self.members[number]
-            .spawn(request(self.at(number)?).map(move |answer| *slot.lock() = Some(answer)));
+        self.members[number].spawn(
+            request(self.running_handle(number)?)
+                .map(move |response| *slot.lock() = Some(response)),
+        );
         Ok(PendingResponse(result))
     }
 
     /// Runs a request on a member and advances the simulation until it completes.
-    pub fn call<T: Send + 'static, Answer: Future<Output = T> + Send + 'static>(
+    pub fn call<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &mut self,
         number: usize,
-        query: impl FnOnce(Handle) -> Answer,
+        make_request: impl FnOnce(Handle) -> F,
     ) -> Result<T> {
-        let request = self.begin(number, query)?;
+        let request = self.start_request(number, make_request)?;
         self.wait("answer", |_| request.take())
     }
 
     /// Starts a put without waiting for it.
-    pub fn begin_put(
+    pub fn start_put(
         &self,
         number: usize,
         key: &'static str,
     ) -> Result<PendingResponse<Result<pb::PutResponse, Error>>> {
-        self.begin(number, |handle| async move { handle.put(put(key)).await })
+        self.start_request(number, |handle| async move { handle.put(put(key)).await })
     }
 
     /// Writes a key `times` times, with one log entry per write.
@@ -111,31 +117,34 @@ impl Cluster {
             member
                 .handle()
                 .map(|_| Ok(()))
-                .or_else(|| member.refused().map(|why| Err(anyhow!(why))))
+                .or_else(|| member.startup_error().map(|reason| Err(anyhow!(reason))))
         })?
     }
 
     /// The index of a member's last durable entry.
-    pub fn synced(&self, number: usize) -> u64 {
+    pub fn last_synced_index(&self, number: usize) -> u64 {
         self.members[number].disk.last_synced()
     }
 
     /// Waits until a member has caught up, then returns its revision and KV hash.
     pub fn contents(&mut self, number: usize) -> Result<(i64, u32)> {
-        let hashed = self.call(number, |handle| async move {
+        let response = self.call(number, |handle| async move {
             handle.ready().await?;
             handle.read_index().await?;
             handle.hash_kv(0).await
         })??;
-        Ok((hashed.hash_revision, hashed.hash))
+        Ok((response.hash_revision, response.hash))
     }
 
     /// Checks that all members converge on the same revision and hash.
-    pub fn agree(&mut self) -> Result<()> {
-        let all = (0..self.members.len())
+    pub fn check_convergence(&mut self) -> Result<()> {
+        let states = (0..self.members.len())
             .map(|number| self.contents(number))
             .collect::<Result<Vec<_>>>()?;
-        ensure!(all.iter().all(|contents| *contents == all[0]), "the members differ: {all:?}");
+        ensure!(
+            states.iter().all(|contents| *contents == states[0]),
+            "the members differ: {states:?}"
+        );
         Ok(())
     }
 }
