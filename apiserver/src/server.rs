@@ -9,7 +9,7 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 use futures::future::BoxFuture;
 use kontiki_store::{
     Address,
-    socket::{Accepted, BindError, Bound, Listener, caller, with_room},
+    socket::{Accepted, BindError, Bound, Listener, canonical_address, check_fd_limit},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -86,7 +86,7 @@ async fn accept(
     loop {
         let accepted = tokio::select! {
             () = shutdown.cancelled() => break,
-            accepted = listener.accept() => accepted.and_then(|(stream, _)| with_room(stream)).map(Accepted::Port),
+            accepted = listener.accept() => accepted.and_then(|(stream, _)| check_fd_limit(stream)).map(Accepted::Port),
             passed = accept_handover(handover.as_ref()) => passed,
         };
         let tls = tls.subscribe();
@@ -95,7 +95,7 @@ async fn accept(
         match accepted {
             Ok(Accepted::Port(stream)) => {
                 tcp::set_socket_options(&stream);
-                let address = stream.peer_addr().ok().map(caller);
+                let address = stream.peer_addr().ok().map(canonical_address);
                 connections.spawn(connection::serve(stream, address, tls, server, shutdown));
             }
             Ok(Accepted::File(unix_stream)) => {
@@ -107,7 +107,7 @@ async fn accept(
                     .await
                     {
                         tcp::set_socket_options(passed.client());
-                        let address = passed.client().peer_addr().ok().map(caller);
+                        let address = passed.client().peer_addr().ok().map(canonical_address);
                         connection::serve(passed, address, tls, server, shutdown).await;
                     }
                 });
@@ -152,7 +152,7 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
                 let shutdown = shutdown.clone();
                 connections.spawn(connection::serve(
                     stream,
-                    Some(caller(address)),
+                    Some(canonical_address(address)),
                     tls,
                     server,
                     shutdown,
@@ -176,7 +176,7 @@ async fn poll_ca_files(tls: TlsSource) {
 }
 
 async fn listen_on_unix_socket(path: PathBuf) -> Result<Listener, ServeError> {
-    let bound = Bound::to(&Address::File(path.clone())).await;
+    let bound = Bound::bind(&Address::File(path.clone())).await;
     let listening = bound.and_then(|bound| bound.listen().map_err(BindError::File));
     listening.map_err(|error| ServeError::Handover(path, error))
 }

@@ -17,7 +17,7 @@ use crate::{
     authorization::AuthorizationConfig,
     cors::Origins,
     kubelet, limits,
-    storage::root::Root,
+    storage::key_prefix::Root,
 };
 
 #[derive(Clone, Debug)]

@@ -201,7 +201,7 @@ async fn reconcile(
     let now = Timestamp::now();
     let record_event = |message: &str| {
         let object = reference(meta, PODS);
-        context.recorder.by("device-taint-eviction-controller").event(
+        context.recorder.for_component("device-taint-eviction-controller").event(
             &object,
             EventType::Normal,
             "DeviceTaintManagerEviction",

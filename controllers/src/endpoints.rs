@@ -261,7 +261,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
                     "FailedToCreateEndpoint"
                 };
                 let message = format!("Failed to {verb} endpoint {key}: {error}");
-                context.recorder.by("endpoint-controller").event(
+                context.recorder.for_component("endpoint-controller").event(
                     &reference(&service.metadata, SERVICES),
                     EventType::Warning,
                     reason,

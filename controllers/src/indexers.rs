@@ -106,13 +106,13 @@ pub fn owned_and_orphaned<T: Object + DeserializeOwned>(
     owner: &Meta,
 ) -> Vec<Arc<T>> {
     let mut objects = owned(reflector, owner);
-    objects.extend(reflector.indexed(&orphan_key(&owner.namespace)));
+    objects.extend(reflector.by_index(&orphan_key(&owner.namespace)));
     objects
 }
 
 /// Objects that an owner controls.
 pub fn owned<T: Object + DeserializeOwned>(reflector: &Reflector<T>, owner: &Meta) -> Vec<Arc<T>> {
-    reflector.indexed(&owner_key(&owner.namespace, &owner.uid))
+    reflector.by_index(&owner_key(&owner.namespace, &owner.uid))
 }
 
 impl SharedInformer<Pod> {
@@ -121,32 +121,32 @@ impl SharedInformer<Pod> {
         let rarest = labels
             .iter()
             .map(|label| label_key(namespace, label))
-            .min_by_key(|key| self.count_indexed(key));
-        rarest.map_or_else(|| self.in_namespace(namespace), |key| self.indexed(&key))
+            .min_by_key(|key| self.count_by_index(key));
+        rarest.map_or_else(|| self.in_namespace(namespace), |key| self.by_index(&key))
     }
 
     /// Pods bound to a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<Pod>> {
-        self.indexed(&format!("node/{node}"))
+        self.by_index(&format!("node/{node}"))
     }
 
     /// Pods that use a PersistentVolumeClaim.
     pub fn with_claim(&self, claim: &Meta) -> Vec<Arc<Pod>> {
-        self.indexed(&format!("claim/{}", claim.key()))
+        self.by_index(&format!("claim/{}", claim.key()))
     }
 }
 
 impl SharedInformer<Volume> {
     /// PersistentVolumes that refer to a claim.
     pub fn for_claim(&self, claim: &Meta) -> Vec<Arc<Volume>> {
-        self.indexed(&format!("claim/{}", claim.key()))
+        self.by_index(&format!("claim/{}", claim.key()))
     }
 }
 
 impl SharedInformer<VolumeAttachment> {
     /// VolumeAttachments of a node.
     pub fn on_node(&self, node: &str) -> Vec<Arc<VolumeAttachment>> {
-        self.indexed(&format!("node/{node}"))
+        self.by_index(&format!("node/{node}"))
     }
 
     /// VolumeAttachments of a CSI volume, through every PersistentVolume that refers to it.
@@ -155,10 +155,10 @@ impl SharedInformer<VolumeAttachment> {
         volumes: &SharedInformer<Volume>,
         source: &CsiVolumeSource,
     ) -> Vec<Arc<VolumeAttachment>> {
-        let volumes = volumes.indexed(&source_key(source));
+        let volumes = volumes.by_index(&source_key(source));
         volumes
             .iter()
-            .flat_map(|volume| self.indexed(&format!("volume/{}", volume.metadata.name)))
+            .flat_map(|volume| self.by_index(&format!("volume/{}", volume.metadata.name)))
             .collect()
     }
 }
@@ -166,20 +166,20 @@ impl SharedInformer<VolumeAttachment> {
 impl SharedInformer<ResourceSlice> {
     /// ResourceSlices of a device pool.
     pub fn by_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceSlice>> {
-        self.indexed(&pool_key(driver, pool))
+        self.by_index(&pool_key(driver, pool))
     }
 }
 
 impl SharedInformer<ResourceClaim> {
     /// ResourceClaims with devices allocated from a pool.
     pub fn by_pool(&self, driver: &str, pool: &str) -> Vec<Arc<ResourceClaim>> {
-        self.indexed(&pool_key(driver, pool))
+        self.by_index(&pool_key(driver, pool))
     }
 }
 
 impl SharedInformer<EndpointSlice> {
     /// EndpointSlices labelled with a Service's name.
     pub fn by_service(&self, namespace: &str, service: &str) -> Vec<Arc<EndpointSlice>> {
-        self.indexed(&format!("service/{namespace}/{service}"))
+        self.by_index(&format!("service/{namespace}/{service}"))
     }
 }

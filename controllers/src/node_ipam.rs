@@ -214,7 +214,7 @@ async fn reconcile(
             name: key.name.to_string(),
             ..Default::default()
         };
-        context.recorder.by("cidrAllocator").event(
+        context.recorder.for_component("cidrAllocator").event(
             &object,
             EventType::Normal,
             "CIDRNotAvailable",

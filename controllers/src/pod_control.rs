@@ -56,7 +56,7 @@ impl Owner<'_> {
             "Endpoints" => "endpoint-slice-mirroring-controller",
             _ => "kube-controller-manager",
         };
-        context.recorder.by(component).event(&self.reference(), type_, reason, message);
+        context.recorder.for_component(component).event(&self.reference(), type_, reason, message);
     }
 
     /// Whether the owner still exists with the same UID and is not terminating. Bypasses the cache,

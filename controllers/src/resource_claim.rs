@@ -301,7 +301,7 @@ async fn reconcile_pod(context: Arc<Context>, key: ObjectKey) -> ReconcileResult
             Err(error) => {
                 let message = format!("PodResourceClaim {}: {error}", claim.name);
                 let owner = Owner { key: PODS, meta: &pod.metadata };
-                context.recorder.by("resource_claim").event(
+                context.recorder.for_component("resource_claim").event(
                     &owner.reference(),
                     EventType::Warning,
                     "FailedResourceClaimCreation",

@@ -97,7 +97,7 @@ pub fn enqueue_owner<T: Object + DeserializeOwned>(
         let meta = object.metadata();
         match meta.controller() {
             Some(owner) if owner.kind == kind => {
-                let owned = cache.count_indexed(&indexers::owner_key(&meta.namespace, &owner.uid));
+                let owned = cache.count_by_index(&indexers::owner_key(&meta.namespace, &owner.uid));
                 queue.add_after(
                     ObjectKey::new(meta.namespace.clone(), owner.name.clone()),
                     batch_period(owned),

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{
     Client,
-    reflector::{Change, Index, Prepared, Reflector, ReflectorOptions},
+    reflector::{Change, IndexFn, PreparedReflector, Reflector, ReflectorOptions},
 };
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -22,7 +22,7 @@ pub type MetaListener = Box<dyn Fn(Option<&Meta>, Option<&Meta>) + Send + Sync>;
 
 /// The state of an informer that has not started.
 struct Unstarted<T> {
-    prepared: Prepared<T>,
+    prepared: PreparedReflector<T>,
     listeners: Vec<Listener<T>>,
 }
 
@@ -49,7 +49,7 @@ impl<T: Object + DeserializeOwned> SharedInformer<T> {
         client: &Client,
         key: ResourceKey,
         options: ReflectorOptions,
-        index: Index<T>,
+        index: IndexFn<T>,
     ) -> Self {
         let is_unfiltered = options == ReflectorOptions::default();
         let (reflector, prepared) = Reflector::prepare(client.clone(), key, options, index);
@@ -127,7 +127,7 @@ impl<T: Object + DeserializeOwned> AnyInformer for SharedInformer<T> {
 
     fn start(&self, cancel: CancellationToken) {
         if let Some(Unstarted { prepared, listeners }) = self.unstarted.lock().take() {
-            prepared.projecting(T::project).start(
+            prepared.with_projection(T::project).start(
                 move |change| listeners.iter().for_each(|listener| listener(change)),
                 cancel,
             );

@@ -111,7 +111,7 @@ async fn reconcile(
     let object = reference(meta, PODS);
     let record_event = |action: &str| {
         let message = format!("{action} {}/{}", meta.namespace, meta.name);
-        context.recorder.by("taint-eviction-controller").event(
+        context.recorder.for_component("taint-eviction-controller").event(
             &object,
             EventType::Normal,
             "TaintManagerEviction",

@@ -13,7 +13,7 @@ use futures::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use kontiki_api::{
-    custom::{definition::Version, strategy::Served},
+    custom::{crd::Version, strategy::Served},
     status::Status,
 };
 use parking_lot::Mutex;

@@ -13,7 +13,7 @@ use std::{
 use jiff::Timestamp;
 use kontiki_api::{
     custom::{
-        definition::{CLEANUP_FINALIZER, Names, has_condition},
+        crd::{CLEANUP_FINALIZER, Names, has_condition},
         names::{Taken, reconcile},
     },
     object::{meta, set_condition, text},

@@ -9,7 +9,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use anyhow::Context;
 use futures::{FutureExt, future::try_join_all};
 use kontiki_api::{
-    custom::{definition::Definition, strategy::Served},
+    custom::{crd::Definition, strategy::Served},
     object::{Encoded, stored_bytes},
     registry::Resource,
     status::Status,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use kontiki_api::{
-    custom::{definition::Definition, resource::Entries, versions},
+    custom::{crd::Definition, resource::Entries, versions},
     registry::{self, Resource},
 };
 use parking_lot::RwLock;

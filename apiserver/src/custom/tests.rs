@@ -112,9 +112,7 @@ async fn server_with_crd() -> Handle {
     let (code, body) = request_as_admin(&handle, Method::POST, CRDS, foo_crd()).await;
     assert_eq!(code, 201, "{body}");
     wait_for_crd(&handle, |found| {
-        found.is_some_and(|found| {
-            kontiki_api::custom::definition::has_condition(found, "Established")
-        })
+        found.is_some_and(|found| kontiki_api::custom::crd::has_condition(found, "Established"))
     })
     .await;
     handle
@@ -533,7 +531,7 @@ async fn conflicting_name_is_accepted_after_its_holder_is_deleted() {
             .iter()
             .all(|crd| crd["status"]["conditions"].as_array().is_some_and(|list| !list.is_empty()));
         let has_names =
-            |crd: &&Value| kontiki_api::custom::definition::has_condition(crd, "NamesAccepted");
+            |crd: &&Value| kontiki_api::custom::crd::has_condition(crd, "NamesAccepted");
         let names = crds
             .iter()
             .filter(has_names)

@@ -50,7 +50,7 @@ async fn define(handle: &Handle, group: &str) {
     )
     .await;
     let is_established =
-        |found: &Value| kontiki_api::custom::definition::has_condition(found, "Established");
+        |found: &Value| kontiki_api::custom::crd::has_condition(found, "Established");
     eventually(async || {
         Some(get(handle, &format!("{DEFINITIONS}/foos.{group}"), &[]).await.json())
             .filter(is_established)

@@ -34,7 +34,7 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::storage::root::Root;
+use crate::storage::key_prefix::Root;
 pub use chain::Opened;
 use chain::TransformContext;
 pub use config::{ConfigError, Rules};

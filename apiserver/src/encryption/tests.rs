@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Reloader};
 use crate::{
     service::{Handle, Options},
-    storage::root::Root,
+    storage::key_prefix::Root,
     testing::{self, BufferedResponse, eventually},
 };
 

@@ -213,7 +213,8 @@ fn from_protobuf(call: &Call, kind: &str) -> Result<Value, Status> {
 }
 
 fn from_yaml(call: &Call, kind: &str) -> Result<yaml::Document, Status> {
-    yaml::decode(&call.body).map_err(|error| decode::unrecognized(kind, &call.body, &error))
+    yaml::decode(&call.body)
+        .map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
 }
 
 fn read_yaml(

@@ -120,10 +120,10 @@ pub fn parse_selectors(
     resource: &Resource,
     info: &RequestInfo,
 ) -> Result<(LabelSelector, FieldSelector), Status> {
-    let labels =
-        LabelSelector::parse(info.parameter("labelSelector")).map_err(Status::bad_request)?;
-    let mut fields =
-        FieldSelector::parse(info.parameter("fieldSelector")).map_err(Status::bad_request)?;
+    let labels = LabelSelector::parse(info.parameter("labelSelector"))
+        .map_err(|error| Status::bad_request(error.to_string()))?;
+    let mut fields = FieldSelector::parse(info.parameter("fieldSelector"))
+        .map_err(|error| Status::bad_request(error.to_string()))?;
     for term in &mut fields.terms {
         let path = match term.path.as_str() {
             "metadata.name" => continue,

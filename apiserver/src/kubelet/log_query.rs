@@ -21,8 +21,10 @@ pub(super) fn parse_options(info: &RequestInfo) -> Result<Vec<(&'static str, Str
     // Old clients send `null` for an unset time.
     let since_time =
         info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
-    let since_time =
-        since_time.map(|text| read_time(text, false)).transpose().map_err(Status::bad_request)?;
+    let since_time = since_time
+        .map(|text| read_time(text, false))
+        .transpose()
+        .map_err(|error| Status::bad_request(error.to_string()))?;
     let tail = number("tailLines")?;
     let limit = number("limitBytes")?;
 

@@ -45,7 +45,7 @@ pub fn config(
     let builder = match trust {
         Trust::Anyone => builder
             .dangerous()
-            .with_custom_certificate_verifier(kontiki_store::tls::anyone(provider)),
+            .with_custom_certificate_verifier(kontiki_store::tls::insecure_verifier(provider)),
         Trust::Machine => {
             let mut roots = RootCertStore::empty();
             // Unparsable CA certificates are skipped.

@@ -110,10 +110,7 @@ impl Collector {
 }
 
 async fn scrape(kubelet: &KubeletClient, address: &str, port: u16) -> anyhow::Result<Reading> {
-    let body = kubelet
-        .get(address, port, PATH, RESPONSE_BYTES_MAX, SCRAPE_TIMEOUT)
-        .await
-        .map_err(anyhow::Error::msg)?;
+    let body = kubelet.get(address, port, PATH, RESPONSE_BYTES_MAX, SCRAPE_TIMEOUT).await?;
     Ok(readings::parse(&String::from_utf8_lossy(&body)))
 }
 

@@ -182,7 +182,7 @@ async fn serve_http(
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        stream.poll_turn(serving.as_mut(), context)
+        stream.poll_corked(serving.as_mut(), context)
     });
     tokio::select! {
         _ = driver => return,
@@ -191,7 +191,7 @@ async fn serve_http(
     }
     serving.as_mut().graceful_shutdown();
     tokio::select! {
-        _ = poll_fn(|context| stream.poll_turn(serving.as_mut(), context)) => {}
+        _ = poll_fn(|context| stream.poll_corked(serving.as_mut(), context)) => {}
         // Force-close the connection if the client ignores the graceful shutdown.
         () = executor.wait_until_idle(idle_timeout) => {}
     }

@@ -115,7 +115,7 @@ impl Storage {
         let quota = Quota::for_key(key);
         let error = match timed("create", resource, self.txn(request.clone(), quota)).await {
             Ok(response) => return Ok(CreateOutcome::from_response(response)),
-            Err(error) if error.is_undecided() => error,
+            Err(error) if error.is_indeterminate() => error,
             Err(error) => return Err(store_failure(&error)),
         };
         match self.find_create_revision(resource, key, uid, base_revision).await {

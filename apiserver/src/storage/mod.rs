@@ -11,11 +11,11 @@ mod create;
 mod event_leases;
 mod expulsion;
 mod key_claims;
+pub mod key_prefix;
 pub mod keys;
 pub mod leader_loss;
 mod quota;
 mod read;
-pub mod root;
 mod write;
 
 use std::sync::Arc;

@@ -223,7 +223,7 @@ impl Storage {
         let unknown_outcome_error =
             match timed(operation, resource, self.txn(request.clone(), quota)).await {
                 Ok(response) => return Ok((response, None)),
-                Err(error) if error.is_undecided() => unknown_outcome(&error),
+                Err(error) if error.is_indeterminate() => unknown_outcome(&error),
                 Err(error) => return Err(store_failure(&error)),
             };
         if *self.cut_off.borrow() {

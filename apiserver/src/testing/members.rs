@@ -13,8 +13,8 @@ use std::{
 
 use async_trait::async_trait;
 use kontiki_store::{
-    Handle as Store, Options as StoreOptions, Service, Surroundings,
-    raft::log::device::{Device, Held, Record},
+    Environment, Handle as Store, Options as StoreOptions, Service,
+    raft::log::device::{Device, Record, StoredState},
     tls::{Connection, Dial, Dialing, Io},
 };
 use parking_lot::Mutex;
@@ -26,7 +26,7 @@ use crate::service::{self, Handle, Options};
 
 /// An in-memory Raft log that never loses writes.
 #[derive(Default)]
-struct Log(Mutex<(BTreeMap<u64, Vec<u8>>, Held)>);
+struct Log(Mutex<(BTreeMap<u64, Vec<u8>>, StoredState)>);
 
 #[async_trait]
 impl Device for Log {
@@ -60,10 +60,10 @@ impl Device for Log {
             .collect())
     }
 
-    fn held(&self) -> Result<Held, IoError> {
+    fn held(&self) -> Result<StoredState, IoError> {
         let (entries, held) = &*self.0.lock();
         let last = entries.last_key_value().map(|(index, entry)| (*index, entry.clone()));
-        Ok(Held { last, ..held.clone() })
+        Ok(StoredState { last, ..held.clone() })
     }
 }
 
@@ -105,7 +105,7 @@ impl Dial for Dialer {
             let (mut server_relay, server_io) = tokio::io::duplex(1 << 16);
             let server_io: Box<dyn Io> = Box::new(server_io);
             listener
-                .send(Ok(Connection::clear(server_io)))
+                .send(Ok(Connection::plaintext(server_io)))
                 .await
                 .map_err(|_| std::io::ErrorKind::ConnectionRefused)?;
             tokio::spawn(async move {
@@ -197,7 +197,7 @@ async fn store(member: usize, directory: &std::path::Path, network: Arc<Network>
     let (listener, peers) = mpsc::channel(64);
     network.listeners.lock().insert(name(member), listener);
     let dial = Arc::new(Dialer { network, from: name(member) });
-    Service::start_within(options, Surroundings { log: Arc::<Log>::default(), dial, peers })
+    Service::start_in_environment(options, Environment { log: Arc::<Log>::default(), dial, peers })
         .await
         .unwrap()
 }

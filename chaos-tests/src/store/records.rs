@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use anyhow::{Context, Error, Result};
+use anyhow::{Context, Result};
 use kontiki_judge::{
     check::{
         self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched,
@@ -146,13 +146,9 @@ impl Records {
             &all_keys_watchers,
             &copy(&self.one_key_watchers),
             &self.historical_reads.lock(),
-        )
-        .map_err(Error::msg)?;
+        )?;
         let settled = indeterminate::settle(&self.history.operations(), &committed);
-        settled
-            .and_then(|settled| linearizability::check(&settled))
-            .map_err(Error::msg)
-            .context("linearizability")?;
-        check::leases::check(&self.leases.lock(), &all_keys_watchers).map_err(Error::msg)
+        settled.and_then(|settled| linearizability::check(&settled)).context("linearizability")?;
+        check::leases::check(&self.leases.lock(), &all_keys_watchers)
     }
 }

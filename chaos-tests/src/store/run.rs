@@ -109,7 +109,7 @@ impl TestCluster {
         let finding = self
             .records
             .validate()
-            .and_then(|()| convergence::check_hashes(&hashes, revision).map_err(anyhow::Error::msg))
+            .and_then(|()| convergence::check_hashes(&hashes, revision))
             .err()
             .map(|error| format!("{error:#}"));
         let operations = self.records.history.operations();

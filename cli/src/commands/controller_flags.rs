@@ -81,7 +81,7 @@ impl ControllerFlags {
         Ok(ControllerOptions {
             signing_ca,
             kubelet_serving_ca: None,
-            pod_networks: node_ipam::networks(cluster_cidr, masks).map_err(anyhow::Error::msg)?,
+            pod_networks: node_ipam::networks(cluster_cidr, masks)?,
             legacy_token_clean_up_period: Duration::from_secs(
                 self.legacy_service_account_token_clean_up_period_hours * 3600,
             ),

@@ -1,10 +1,10 @@
 //! `--join` and its token, which `kontiki agent` and `kontiki server` share.
 
-use std::{io::ErrorKind, path::PathBuf};
+use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result};
 use kontiki_cluster::{
-    join_client::{Join, ServerUrl},
+    join_client::{Join, MissingToken, ServerUrl},
     token::Token,
 };
 
@@ -39,7 +39,10 @@ impl JoinFlags {
                 match std::fs::read(path) {
                     // A machine that has already joined does not need the token file.
                     Err(error) if error.kind() == ErrorKind::NotFound => {
-                        Err(format!("{flag}: {error}"))
+                        Err(MissingToken::FileNotFound {
+                            path: path.clone(),
+                            error: Arc::new(error),
+                        })
                     }
                     contents => Ok(contents
                         .map_err(Into::into)
@@ -47,10 +50,7 @@ impl JoinFlags {
                         .context(flag)?),
                 }
             }
-            (None, None) => {
-                Err("--join requires --token or --token-file until this machine has joined"
-                    .to_owned())
-            }
+            (None, None) => Err(MissingToken::NotSpecified),
         };
         Ok(Some(Join { server, token }))
     }

@@ -79,10 +79,12 @@ fn runtime() -> Result<Runtime> {
 fn server_runtime() -> Result<Runtime> {
     let on_park = || {
         crate::allocator::release_free_memory();
-        scheduling::reconsider();
+        scheduling::update_policy();
     };
     build_runtime(
-        Builder::new_multi_thread().on_thread_start(scheduling::reconsider).on_thread_park(on_park),
+        Builder::new_multi_thread()
+            .on_thread_start(scheduling::update_policy)
+            .on_thread_park(on_park),
     )
 }
 

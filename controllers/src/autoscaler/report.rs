@@ -40,7 +40,7 @@ pub struct Reporter<'a> {
 
 impl Reporter<'_> {
     pub fn record_event(&self, type_: EventType, reason: &str, message: String) {
-        self.context.recorder.by("horizontal-pod-autoscaler").event(
+        self.context.recorder.for_component("horizontal-pod-autoscaler").event(
             &reference(&self.autoscaler.metadata, HORIZONTAL_POD_AUTOSCALERS),
             type_,
             reason,

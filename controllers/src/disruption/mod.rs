@@ -122,7 +122,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             .and_then(|pod| Some((pod, multiple_budgets_warning(&budgets, &pod.metadata)?)))
         {
             let object = reference(&pod.metadata, PODS);
-            handler_context.recorder.by("controllermanager").event(
+            handler_context.recorder.for_component("controllermanager").event(
                 &object,
                 EventType::Warning,
                 "MultiplePodDisruptionBudgets",
@@ -206,7 +206,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     pods.retain(|pod| selects(&budget, &pod.metadata));
     let object = reference(&budget.metadata, POD_DISRUPTION_BUDGETS);
     if pods.is_empty() && budget.status.expected_pods.is_none() {
-        context.recorder.by("controllermanager").event(
+        context.recorder.for_component("controllermanager").event(
             &object,
             EventType::Normal,
             "NoPods",
@@ -217,7 +217,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
         classify_disrupted_pods(&budget.status, &pods, now);
     for pod in timed_out {
         let message = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
-        context.recorder.by("controllermanager").event(
+        context.recorder.for_component("controllermanager").event(
             &reference(&pod.metadata, PODS),
             EventType::Warning,
             "NotDeleted",
@@ -240,7 +240,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
                 .as_ref()
                 .filter(|_| is_unmanaged && budget.spec.needs_workload_scale())
             {
-                context.recorder.by("controllermanager").event(
+                context.recorder.for_component("controllermanager").event(
                     &object,
                     EventType::Warning,
                     "UnmanagedPods",
@@ -251,7 +251,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
         }
         Err(error) => {
             let message = format!("Failed to calculate the number of expected pods: {error}");
-            context.recorder.by("controllermanager").event(
+            context.recorder.for_component("controllermanager").event(
                 &object,
                 EventType::Warning,
                 "CalculateExpectedPodCountFailed",

@@ -279,7 +279,7 @@ async fn reconcile(context: Arc<Context>, key: ObjectKey) -> ReconcileResult {
     if let Err(error) = apply_plan(&context, &context.endpoint_slices, &template, plan).await {
         if !error.is_namespace_terminating() && !error.is_conflict() {
             let message = format!("Error updating Endpoint Slices for Service {key}: {error}");
-            context.recorder.by("endpoint-slice-controller").event(
+            context.recorder.for_component("endpoint-slice-controller").event(
                 &reference(&service.metadata, SERVICES),
                 EventType::Warning,
                 "FailedToUpdateEndpointSlices",
@@ -301,7 +301,7 @@ fn apply_topology_hints(
 ) {
     let shares = topology::shares(&context.nodes.list());
     let record_event = |type_, reason, message: String| {
-        context.recorder.by("endpoint-slice-controller").event(
+        context.recorder.for_component("endpoint-slice-controller").event(
             &reference(&service.metadata, SERVICES),
             type_,
             reason,

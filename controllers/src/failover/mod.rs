@@ -254,7 +254,12 @@ impl Failover {
 }
 
 fn warn(context: &Context, object: &ObjectReference, reason: &str, message: String) {
-    context.recorder.by("failover-controller").event(object, EventType::Warning, reason, message);
+    context.recorder.for_component("failover-controller").event(
+        object,
+        EventType::Warning,
+        reason,
+        message,
+    );
 }
 
 /// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is

@@ -339,7 +339,7 @@ impl Collector {
                 owner.api_version, owner.kind, owner.name, owner.uid
             );
             let object = reference(&dependent.meta, *dependent.key);
-            self.context.recorder.by("garbage-collector-controller").event(
+            self.context.recorder.for_component("garbage-collector-controller").event(
                 &object,
                 EventType::Warning,
                 "OwnerRefInvalidNamespace",

@@ -36,7 +36,7 @@ impl Sink for GraphSink {
     }
 
     fn put(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let meta: Meta = metadata::of(object)?;
+        let meta: Meta = metadata::decode(object)?;
         if let Some(relisted_uids) = &mut self.relisted_uids {
             relisted_uids.insert(meta.uid.clone());
         }
@@ -47,7 +47,7 @@ impl Sink for GraphSink {
     }
 
     fn delete(&mut self, object: &[u8]) -> Result<String, serde_json::Error> {
-        let meta: Meta = metadata::of(object)?;
+        let meta: Meta = metadata::decode(object)?;
         if let Some(collector) = self.collector.upgrade() {
             collector.apply_change(&self.key, |graph| graph.mark_deleted(&self.key, &meta.uid));
             collector.context.deletions.notify(&self.key, &meta);

@@ -351,7 +351,7 @@ impl Controller {
             let recent =
                 previous.get(warning).copied().filter(|at| at.elapsed() < WARNING_INTERVAL);
             if recent.is_none() {
-                self.context.recorder.by("ingress-controller").event(
+                self.context.recorder.for_component("ingress-controller").event(
                     &object,
                     EventType::Warning,
                     warning.reason,

@@ -266,7 +266,7 @@ impl Object for Pod {
     }
 
     fn project(update: &Update<'_, Self>) -> Option<Self> {
-        let mut metadata = match update.unchanged(SectionName::Metadata) {
+        let mut metadata = match update.previous_if_unchanged(SectionName::Metadata) {
             Some(previous) => previous.metadata.clone(),
             None => {
                 let decoded: Meta = update.decode(SectionName::Metadata)?;
@@ -278,7 +278,7 @@ impl Object for Pod {
             }
         };
         metadata.resource_version = update.object.resource_version().to_string();
-        let spec = match update.unchanged(SectionName::Spec) {
+        let spec = match update.previous_if_unchanged(SectionName::Spec) {
             Some(previous) => previous.spec.clone(),
             None => {
                 let template = update
@@ -288,7 +288,7 @@ impl Object for Pod {
                 PodSpec { node_name: update.node_name()?, ..(*template).clone()? }
             }
         };
-        let status = match update.unchanged(SectionName::Status) {
+        let status = match update.previous_if_unchanged(SectionName::Status) {
             Some(previous) => previous.status.clone(),
             None => {
                 let mut status: PodStatus = update.decode(SectionName::Status)?;

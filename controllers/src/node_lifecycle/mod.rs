@@ -249,7 +249,7 @@ async fn reconcile(context: Arc<Context>, state: Arc<State>, key: ObjectKey) -> 
         });
         client.patch::<()>(NODES, "", &key.name, Some("status"), Patch::Merge(patch)).await?;
         let message = format!("Node {} status is now: NodeNotReady", key.name);
-        context.recorder.by("node-controller").event(
+        context.recorder.for_component("node-controller").event(
             &reference(&node.metadata, NODES),
             EventType::Normal,
             "NodeNotReady",
@@ -299,7 +299,7 @@ fn record_event(context: &Context, name: &str, uid: String, reason: &str, messag
         uid,
         ..Default::default()
     };
-    context.recorder.by("node-controller").event(
+    context.recorder.for_component("node-controller").event(
         &node,
         EventType::Normal,
         reason,
@@ -327,7 +327,7 @@ async fn mark_pod_not_ready(context: &Context, pod: &Pod, now: Timestamp) -> Res
             .patch::<()>(PODS, &meta.namespace, &meta.name, Some("status"), Patch::Merge(patch))
             .await,
     )?;
-    context.recorder.by("node-controller").event(
+    context.recorder.for_component("node-controller").event(
         &reference(meta, PODS),
         EventType::Warning,
         "NodeNotReady",

@@ -236,7 +236,7 @@ pub async fn run(context: Arc<Context>) {
         {
             tracing::warn!(?inconsistency, "IPAddresses and Services are inconsistent");
             if let Some((reason, message)) = &inconsistency.event {
-                context.recorder.by("ipallocator-repair-controller").event(
+                context.recorder.for_component("ipallocator-repair-controller").event(
                     &inconsistency.involved_object,
                     EventType::Warning,
                     reason,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize;
 
-use crate::model::AnyVolume;
+use crate::model::{AnyVolume, or_default};
 
 /// The fields of a pod that can name a Secret.
 #[derive(Default, Deserialize)]
@@ -61,9 +61,11 @@ struct EnvFromSource {
 struct VolumeSource {
     /// Of `secret` and `azureFile` volumes.
     secret_name: String,
+    #[serde(deserialize_with = "or_default")]
     secret_ref: SecretReference,
     node_publish_secret_ref: SecretReference,
     /// Of `projected` volumes.
+    #[serde(deserialize_with = "or_default")]
     sources: Vec<VolumeProjection>,
 }
 

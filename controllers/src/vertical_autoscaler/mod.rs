@@ -144,7 +144,7 @@ impl Controller {
         if warnings.get(reason).is_none_or(|last| {
             last.message != message || last.recorded_at.elapsed() >= WARNING_INTERVAL
         }) {
-            self.context.recorder.by("vertical-pod-autoscaler").event(
+            self.context.recorder.for_component("vertical-pod-autoscaler").event(
                 &reference(autoscaler),
                 EventType::Warning,
                 reason,

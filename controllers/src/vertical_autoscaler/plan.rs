@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Settings;
-use crate::model::{Condition, ConditionStatus, Meta, PodPhase, condition_type, open_enum};
+use crate::model::{Condition, ConditionStatus, Meta, PodPhase, condition_type};
 
 /// How long a resize may wait for capacity on its node before the pod is evicted.
 const DEFERRED_TIMEOUT: Duration = Duration::from_mins(5);
@@ -60,18 +60,6 @@ struct Terminated {
     reason: String,
     started_at: Option<Timestamp>,
     finished_at: Option<Timestamp>,
-}
-
-open_enum! {
-    ResizeRestartPolicy { NotRequired, RestartContainer }
-}
-
-/// An entry of a container's `resizePolicy`.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ResizePolicy {
-    resource_name: String,
-    restart_policy: ResizeRestartPolicy,
 }
 
 /// How a pod gets its new resources.
@@ -218,12 +206,12 @@ impl Pod {
     }
 
     fn restarts_for(&self, size: &Size) -> bool {
-        let entries = &self.spec.containers[size.container].resize_policy;
-        let mut policies = entries.iter().flat_map(ResizePolicy::deserialize);
+        let policies = &self.spec.containers[size.container].resize_policy;
+
         size.current != Some(size.request)
-            && policies.any(|policy| {
+            && policies.iter().any(|policy| {
                 policy.resource_name == size.resource.name()
-                    && policy.restart_policy == ResizeRestartPolicy::RestartContainer
+                    && policy.restart_policy == sizing::ResizeRestartPolicy::RestartContainer
             })
     }
 

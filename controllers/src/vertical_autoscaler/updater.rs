@@ -331,7 +331,7 @@ impl Round<'_> {
         }
         let mut replacement = json!({ "spec": pod["spec"].take() });
         sizing::apply(&mut replacement, &update.sizes);
-        Ok(quota::charge(quotas, &replacement, Timestamp::now()).map_err(anyhow::Error::msg))
+        Ok(quota::charge(quotas, &replacement, Timestamp::now()).map_err(anyhow::Error::from))
     }
 
     fn may_disrupt(&mut self, pod: &Pod) -> bool {
@@ -365,7 +365,7 @@ impl Round<'_> {
     }
 
     fn record(&self, object: &ObjectReference, reason: &str, message: String) {
-        self.controller.context.recorder.by("vpa-updater").event(
+        self.controller.context.recorder.for_component("vpa-updater").event(
             object,
             EventType::Normal,
             reason,

@@ -170,7 +170,7 @@ async fn reconcile_claim(context: Arc<Context>, key: ObjectKey) -> ReconcileResu
         return Ok(None);
     };
     let record_event = |type_, reason: &str, message: String| {
-        context.recorder.by("persistentvolume-controller").event(
+        context.recorder.for_component("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUME_CLAIMS),
             type_,
             reason,
@@ -362,7 +362,7 @@ async fn delete_directory(context: &VolumeContext, volume: &Volume) -> Result<()
         .await;
     response.map(drop).inspect_err(|error| {
         let message = format!("cannot delete the directory on node {node}, will retry: {error}");
-        context.recorder.by("persistentvolume-controller").event(
+        context.recorder.for_component("persistentvolume-controller").event(
             &reference(meta, PERSISTENT_VOLUMES),
             EventType::Warning,
             "VolumeFailedDelete",

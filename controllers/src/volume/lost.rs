@@ -156,7 +156,7 @@ async fn set_condition(context: &Context, claim: &Claim, loss: Option<Loss>) -> 
             "lastTransitionTime": now,
         }));
         let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
-        context.recorder.by("persistentvolume-controller").event(
+        context.recorder.for_component("persistentvolume-controller").event(
             &object,
             EventType::Warning,
             LOST_CONDITION,

@@ -326,7 +326,7 @@ async fn reconcile_ephemeral(context: Arc<Context>, key: ObjectKey) -> Reconcile
         let name = format!("{}-{}", key.name, volume.name);
         let warn = |cause: String| {
             let message = format!("ephemeral volume {}: {cause}", volume.name);
-            context.recorder.by("ephemeral_volume").event(
+            context.recorder.for_component("ephemeral_volume").event(
                 &owner.reference(),
                 EventType::Warning,
                 "FailedBinding",

@@ -77,7 +77,7 @@ pub fn generate(pki: &Path) -> Result<()> {
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
         write_atomically(
             &pki.join(SERVICE_ACCOUNT_KEY),
-            kontiki_pki::service_account_key()?.0.as_bytes(),
+            kontiki_pki::service_account_key()?.private_key.as_bytes(),
             SECRET,
         )?;
     }

@@ -126,23 +126,24 @@ fn owner(file: &Path) -> Owner {
         std::env::var(name).ok().filter(|_| crate::mode::rootless_uid().is_none())?.parse().ok()
     };
     match fs::metadata(file) {
-        Ok(metadata) => (metadata.uid(), metadata.gid()),
-        Err(_) => id_from_env("SUDO_UID")
-            .zip(id_from_env("SUDO_GID"))
-            .unwrap_or_else(|| (geteuid().as_raw(), getegid().as_raw())),
+        Ok(metadata) => Owner { uid: metadata.uid(), gid: metadata.gid() },
+        Err(_) => match id_from_env("SUDO_UID").zip(id_from_env("SUDO_GID")) {
+            Some((uid, gid)) => Owner { uid, gid },
+            None => Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() },
+        },
     }
 }
 
 /// Creates a directory and its missing parents with the given owner.
-fn create_directory_for(directory: &Path, (user, group): Owner) -> io::Result<()> {
+fn create_directory_for(directory: &Path, owner: Owner) -> io::Result<()> {
     if directory.is_dir() {
         return Ok(());
     }
-    directory.parent().map_or(Ok(()), |parent| create_directory_for(parent, (user, group)))?;
+    directory.parent().map_or(Ok(()), |parent| create_directory_for(parent, owner))?;
     match fs::create_dir(directory) {
         // Another command created it concurrently.
         Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
-        created => created.and_then(|()| chown(directory, Some(user), Some(group))),
+        created => created.and_then(|()| chown(directory, Some(owner.uid), Some(owner.gid))),
     }
 }
 
@@ -243,7 +244,7 @@ mod tests {
     fn concurrent_directory_creation_succeeds() {
         let directory = tempfile::tempdir().unwrap();
         let start = std::sync::Barrier::new(8);
-        let owner = (geteuid().as_raw(), getegid().as_raw());
+        let owner = Owner { uid: geteuid().as_raw(), gid: getegid().as_raw() };
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 scope.spawn(|| {

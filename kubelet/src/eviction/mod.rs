@@ -164,7 +164,7 @@ impl Manager<'_> {
             return false;
         }
         tracing::warn!(pod = model::describe(&usage.pod), message, "evicting a pod");
-        self.recorder.annotated(
+        self.recorder.annotated_event(
             &model::reference(&usage.pod, None),
             EventType::Warning,
             "Evicted",

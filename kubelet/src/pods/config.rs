@@ -304,14 +304,11 @@ pub struct ContainerInputs {
 
 /// The effective seccomp profile: the container's, else the pod's, else the node's default.
 pub fn seccomp(options: &Options, pod: &Pod, spec: &ContainerSpec) -> Seccomp {
-    let pod_setting = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let container_profile = spec
-        .security_context
-        .as_ref()
-        .and_then(|container_profile| container_profile.seccomp_profile.as_ref());
-    let profile = container_profile.or_else(|| {
-        pod_setting.and_then(|container_profile| container_profile.seccomp_profile.as_ref())
-    });
+    let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
+    let container_profile =
+        spec.security_context.as_ref().and_then(|context| context.seccomp_profile.as_ref());
+    let profile = container_profile
+        .or_else(|| pod_context.and_then(|context| context.seccomp_profile.as_ref()));
     resolve_seccomp(profile, options.configuration.seccomp_default, &options.root.join("seccomp"))
 }
 
@@ -335,12 +332,10 @@ pub fn apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmo
 }
 
 fn requested_apparmor<'a>(pod: &'a Pod, spec: &'a ContainerSpec) -> Option<&'a AppArmorProfile> {
-    let pod_setting = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.as_ref();
-    let container_profile = spec
-        .security_context
-        .as_ref()
-        .and_then(|container_profile| container_profile.app_armor_profile.as_ref());
-    container_profile.or_else(pod_setting)
+    let pod_profile = || pod.spec.as_ref()?.security_context.as_ref()?.app_armor_profile.as_ref();
+    let container_profile =
+        spec.security_context.as_ref().and_then(|context| context.app_armor_profile.as_ref());
+    container_profile.or_else(pod_profile)
 }
 
 /// Fails if the container would violate `runAsNonRoot`.

@@ -370,7 +370,7 @@ impl Input<'_> {
         };
         let statuses = |specs: &[ContainerSpec]| -> Vec<Value> {
             let mut specs: Vec<_> = specs.iter().collect();
-            specs.sort_by(|from_file, right| from_file.name.cmp(&right.name));
+            specs.sort_by(|left, right| left.name.cmp(&right.name));
             specs.into_iter().map(|spec| self.container_status(spec, initial)).collect()
         };
         let mut status = json!({

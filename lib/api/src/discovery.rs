@@ -285,7 +285,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{custom::definition::Definition, reference, registry::custom::Entries};
+    use crate::{custom::crd::Definition, reference, registry::custom::Entries};
 
     fn is_stable(version: &Value) -> bool {
         version["version"]

@@ -9,7 +9,7 @@ use std::{
 use kontiki_api::resources::ResourceKey;
 use kontiki_client::{
     Client,
-    projection::Project,
+    projection::ProjectFn,
     reflector::{Change, ObjectKey, Reflector, ReflectorOptions},
 };
 use parking_lot::Mutex;
@@ -38,7 +38,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Informer<T> {
     pub fn start_projected(
         client: &Client,
         key: ResourceKey,
-        project: Project<T>,
+        project: ProjectFn<T>,
         notify: &Arc<Notify>,
         cancel: &CancellationToken,
     ) -> Self {
@@ -53,7 +53,7 @@ impl<T: DeserializeOwned + Send + Sync + 'static> Informer<T> {
             Reflector::<T>::prepare(client.clone(), key, ReflectorOptions::default(), |_| {
                 Vec::new()
             });
-        prepared.projecting(project).start(on_change, cancel.clone());
+        prepared.with_projection(project).start(on_change, cancel.clone());
         Self { pending: changes, reflector }
     }
 

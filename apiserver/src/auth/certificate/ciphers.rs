@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use kontiki_store::tls::is_of_suite;
+use kontiki_store::tls::is_suite_name;
 use rustls::{CipherSuite, ServerConfig, crypto::CryptoProvider, server::Acceptor};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
@@ -19,7 +19,7 @@ fn uses_cipher(suite: CipherSuite, cipher: &str) -> bool {
 pub(super) fn provider(allowed: &[String]) -> CryptoProvider {
     let mut provider = rustls::crypto::ring::default_provider();
     let is_allowed = |suite: CipherSuite| {
-        allowed.is_empty() || allowed.iter().any(|name| is_of_suite(name, suite))
+        allowed.is_empty() || allowed.iter().any(|name| is_suite_name(name, suite))
     };
     provider.cipher_suites.retain(|suite| suite.tls13().is_some() || is_allowed(suite.suite()));
     provider.cipher_suites.sort_by_key(|suite| !uses_cipher(suite.suite(), "AES_128"));

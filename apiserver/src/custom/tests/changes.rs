@@ -177,7 +177,7 @@ async fn stale_cleanup_keeps_objects_of_recreated_crd() {
     let mut earlier = request_as_admin(&handle, Method::GET, CRD, Value::Null).await.1;
     earlier["metadata"]["uid"] = json!("earlier");
     earlier["metadata"]["deletionTimestamp"] = json!("2020-01-01T00:00:00Z");
-    earlier["metadata"]["finalizers"] = json!([kontiki_api::custom::definition::CLEANUP_FINALIZER]);
+    earlier["metadata"]["finalizers"] = json!([kontiki_api::custom::crd::CLEANUP_FINALIZER]);
     assert_eq!(request_as_admin(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
     let crd_resource = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
     let finished = crate::custom::controller::finalize(&handle, crd_resource, &earlier).await;
@@ -216,9 +216,7 @@ async fn crd_replaced_with_namespaced_scope_serves_namespaced_objects() {
     first["spec"]["scope"] = json!("Cluster");
     assert_eq!(request_as_admin(&handle, Method::POST, CRDS, first).await.0, 201);
     wait_for_crd(&handle, |found| {
-        found.is_some_and(|found| {
-            kontiki_api::custom::definition::has_condition(found, "Established")
-        })
+        found.is_some_and(|found| kontiki_api::custom::crd::has_condition(found, "Established"))
     })
     .await;
     let mut second = request_as_admin(&handle, Method::GET, CRD, Value::Null).await.1;

@@ -34,7 +34,7 @@ async fn deleting_crd_deletes_its_objects() {
         request_as_admin(&handle, Method::DELETE, &format!("{CRDS}/foos.example.com"), Value::Null)
             .await;
     assert_eq!(
-        (code, kontiki_api::custom::definition::has_condition(&body, "Terminating")),
+        (code, kontiki_api::custom::crd::has_condition(&body, "Terminating")),
         (200, true),
         "{body}"
     );
@@ -44,9 +44,7 @@ async fn deleting_crd_deletes_its_objects() {
     let (code, body) = request_as_admin(&handle, Method::POST, CRDS, foo_crd()).await;
     assert_eq!(code, 201, "{body}");
     wait_for_crd(&handle, |found| {
-        found.is_some_and(|found| {
-            kontiki_api::custom::definition::has_condition(found, "Established")
-        })
+        found.is_some_and(|found| kontiki_api::custom::crd::has_condition(found, "Established"))
     })
     .await;
     let (_, body) = request_as_admin(&handle, Method::GET, FOOS, Value::Null).await;
@@ -121,9 +119,7 @@ async fn deleting_crd_deletes_objects_of_unserved_versions() {
     wait_for_crd(&handle, |found| found.is_none()).await;
     request_as_admin(&handle, Method::POST, CRDS, foo_crd()).await;
     wait_for_crd(&handle, |found| {
-        found.is_some_and(|found| {
-            kontiki_api::custom::definition::has_condition(found, "Established")
-        })
+        found.is_some_and(|found| kontiki_api::custom::crd::has_condition(found, "Established"))
     })
     .await;
     assert_eq!(

@@ -3,7 +3,7 @@
 
 use jiff::{SignedDuration, Timestamp};
 use kontiki_api::{
-    custom::definition::CLEANUP_FINALIZER,
+    custom::crd::CLEANUP_FINALIZER,
     object::{Pointer, meta, set_condition},
     registry::Resource,
     resources::{CUSTOM_RESOURCE_DEFINITIONS, EVENTS, EVENTS_V1, JOBS, NAMESPACES},

@@ -17,10 +17,10 @@ use kontiki_apiserver::{
     auth::{front_proxy::UserHeaders, openid::AuthenticationConfig, user::Anonymous},
     authorization::AuthorizationConfig,
     server::ListenOptions,
-    storage::root::Root,
+    storage::key_prefix::Root,
 };
 use kontiki_node::{
-    api_server::{Audit, AuditPolicy, Options, Signing},
+    api_server::{Audit, AuditPolicy, EncryptionConfigFile, FrontProxyOptions, Options, Signing},
     files::Pair,
 };
 use kontiki_pki::{Authority, Leaf};
@@ -340,7 +340,7 @@ impl OptionsBuilder<'_> {
         }
     }
 
-    fn front_proxy(&mut self) -> Option<(PathBuf, Vec<String>, UserHeaders)> {
+    fn front_proxy(&mut self) -> Option<FrontProxyOptions> {
         let ca_file = self.file("requestheader-client-ca-file")?;
         let names = |flag: &str| self.settings.text(&format!("requestheader-{flag}"));
         let headers = UserHeaders::parse(
@@ -351,10 +351,11 @@ impl OptionsBuilder<'_> {
         );
         let headers =
             self.ok_or_record(headers, "requestheader-username-headers and related flags")?;
-        Some((ca_file, self.settings.list("requestheader-allowed-names"), headers))
+        let allowed_names = self.settings.list("requestheader-allowed-names");
+        Some(FrontProxyOptions { ca: ca_file, allowed_names, headers })
     }
 
-    fn encryption(&mut self) -> Option<(PathBuf, bool)> {
+    fn encryption(&mut self) -> Option<EncryptionConfigFile> {
         let reload = self.settings.is_enabled("encryption-provider-config-automatic-reload");
         let file = self.file("encryption-provider-config");
         if reload && file.is_none() {
@@ -363,7 +364,7 @@ impl OptionsBuilder<'_> {
                  --encryption-provider-config",
             );
         }
-        file.map(|file| (file, reload))
+        file.map(|path| EncryptionConfigFile { path, automatic_reload: reload })
     }
 
     fn server_settings(&mut self) -> ServerSettings {

@@ -131,7 +131,7 @@ async fn list(cluster: &Cluster) -> Result<()> {
     let mut backups = Vec::new();
     let mut errors = Vec::new();
     for listing in cluster.backups().await? {
-        match listing.result {
+        match listing.result.into_result() {
             Ok(stored) => {
                 backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored)))
             }

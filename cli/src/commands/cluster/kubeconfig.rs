@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kontiki_cluster::{
-    operator::{Cluster, kubeconfigs::Kubeconfig},
+    operator::{Cluster, IssuedKubeconfig, kubeconfigs::Kubeconfig},
     revocation::ADMIN_USER,
 };
 use kontiki_host::output;
@@ -36,8 +36,9 @@ pub enum Command {
 pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
     match command {
         Command::Create { user, group, ttl } => {
-            let (text, recorded) = cluster.create_kubeconfig(&user, &group, ttl).await?;
-            if let Err(error) = recorded {
+            let IssuedKubeconfig { text, record_result } =
+                cluster.create_kubeconfig(&user, &group, ttl).await?;
+            if let Err(error) = record_result {
                 eprintln!(
                     "Warning: `kontiki kubeconfig list` will not show this kubeconfig: {}",
                     printable(&format!("{error:#}"))

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use kontiki_cluster::{operator::ADMIN_KUBECONFIG, server::CERTIFICATE_LIFETIME_MAX};
+use kontiki_node::api_server::EncryptionConfigFile;
 
 use super::{
     autoscaler_flags::AutoscalerFlags, backup_flags::BackupFlags, store_flags::StoreFlags,
@@ -228,10 +229,11 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    pub(super) fn encryption(&self) -> Option<(PathBuf, bool)> {
+    pub(super) fn encryption(&self) -> Option<EncryptionConfigFile> {
+        let automatic_reload = self.encryption_provider_config_automatic_reload;
         self.encryption_provider_config
             .clone()
-            .map(|path| (path, self.encryption_provider_config_automatic_reload))
+            .map(|path| EncryptionConfigFile { path, automatic_reload })
     }
 }
 

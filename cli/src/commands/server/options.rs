@@ -16,7 +16,7 @@ use kontiki_apiserver::{
 };
 use kontiki_cluster as cluster;
 use kontiki_node::{
-    api_server::{self, Audit, AuditPolicy, Signing},
+    api_server::{self, Audit, AuditPolicy, FrontProxyOptions, Signing},
     server::{self, Credentials},
 };
 use kontiki_store::{ClusterState, Options as StoreOptions, TlsFiles};
@@ -49,8 +49,7 @@ pub fn cluster_settings(arguments: &Arguments) -> cluster::settings::Settings {
 /// Checks the flags and the files that they name, before the server creates or joins a cluster.
 pub fn validate(arguments: &Arguments) -> Result<()> {
     let initial = cluster_settings(arguments);
-    ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4]))
-        .map_err(anyhow::Error::msg)?;
+    ServiceNetworks::parse(&initial.service_cidr, IpAddr::from([0; 4]))?;
     arguments.controllers.options(&initial.cluster_cidr, None, &arguments.vpa)?;
     api_server_settings(arguments, &service_account_issuer(&initial), BTreeMap::new())?;
     arguments.store.timing()?;
@@ -82,8 +81,7 @@ pub fn server_options(
             components: Vec::new(),
         },
         advertise,
-        service_networks: ServiceNetworks::parse(&cluster.service_cidr, address)
-            .map_err(anyhow::Error::msg)?,
+        service_networks: ServiceNetworks::parse(&cluster.service_cidr, address)?,
         client_ca: Some(credentials.client_ca),
         certificate: credentials.serving,
         named_certificates: Vec::new(),
@@ -94,7 +92,11 @@ pub fn server_options(
         kubelet_client: Some(credentials.kubelet_client),
         kubelet_ca: Some(credentials.kubelet_ca),
         proxy_client: credentials.proxy_client,
-        front_proxy: credentials.front_proxy_ca.map(|ca| (ca, allowed_names, headers)),
+        front_proxy: credentials.front_proxy_ca.map(|ca| FrontProxyOptions {
+            ca,
+            allowed_names,
+            headers,
+        }),
         audit: audit_options(arguments)?,
         encryption: credentials.encryption,
         settings: api_server_settings(arguments, &issuer, flags)?,

@@ -311,7 +311,7 @@ fn configure(settings: &Settings) -> Result<GrpcProxy> {
             let directory = PathBuf::from(settings.text("data-dir")).join("fixtures").join("proxy");
             let years = u32::try_from(settings.integer("self-signed-cert-validity")).unwrap_or(1);
             Some(
-                self_signed::keep(&directory, &[host], years)
+                self_signed::load_or_generate(&directory, &[host], years)
                     .map_err(|error| anyhow!("--auto-tls: {error}"))?,
             )
         }
@@ -361,7 +361,8 @@ mod tests {
     #[test]
     fn client_certificate_with_common_name_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
-        let files = self_signed::keep(directory.path(), &["localhost".to_owned()], 1).unwrap();
+        let files =
+            self_signed::load_or_generate(directory.path(), &["localhost".to_owned()], 1).unwrap();
         let cert = format!("--cert={}", files.cert.display());
         let errors = parse_flags(&[&cert, "--key=k"]).unwrap_err();
         assert!(errors[0].starts_with("cert has non empty Common Name"), "{errors:?}");

@@ -81,7 +81,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         {
             let message = "waiting for an external controller to expand this PVC".to_owned();
             let object = reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS);
-            caches.recorder.by("volume_expand").event(
+            caches.recorder.for_component("volume_expand").event(
                 &object,
                 EventType::Normal,
                 "ExternalExpanding",
@@ -204,7 +204,7 @@ async fn reconcile_claim(
         matches!(step, ClaimStep::Pending(..) | ClaimStep::Warn(..) | ClaimStep::Provision(_));
     let requeue_after = (is_waiting && skipped_reserved).then_some(REQUEUE_DELAY);
     let record_event = |type_, reason: &str, message: String| {
-        context.recorder.by("persistentvolume-controller").event(
+        context.recorder.for_component("persistentvolume-controller").event(
             &reference(&claim.metadata, PERSISTENT_VOLUME_CLAIMS),
             type_,
             reason,
@@ -416,7 +416,7 @@ async fn reconcile_volume(context: Arc<VolumeContext>, key: ObjectKey) -> Reconc
                 json!({ "phase": VolumePhase::Failed, "message": message, "reason": reason });
             write_status(&context, PERSISTENT_VOLUMES, &volume.metadata, &volume.status, &status)
                 .await?;
-            context.recorder.by("persistentvolume-controller").event(
+            context.recorder.for_component("persistentvolume-controller").event(
                 &reference(&volume.metadata, PERSISTENT_VOLUMES),
                 EventType::Warning,
                 reason,

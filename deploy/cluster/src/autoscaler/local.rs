@@ -66,7 +66,7 @@ impl Provider for LocalProvider {
 
     async fn create(&self, group: &Group, ids: &[String]) -> Result<()> {
         for name in ids {
-            let (_, token) = self.tokens.invite(name, group.settings.provision_time).await?;
+            let token = self.tokens.issue_token(name, group.settings.provision_time).await?.token;
             socket::call(&self.socket, &Request::Add { name: name.clone(), token }).await?;
         }
         Ok(())

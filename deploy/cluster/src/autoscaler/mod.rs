@@ -10,7 +10,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_autoscaler::provider::{
-    Enrollment, Provider, command::CommandProvider, grpc::GrpcProvider,
+    Enrollment, JoinCredentials, Provider, command::CommandProvider, grpc::GrpcProvider,
 };
 pub use kontiki_autoscaler::{
     GroupSettings, Settings,
@@ -91,7 +91,7 @@ impl JoinTokens {
 
 #[async_trait]
 impl Enrollment for JoinTokens {
-    async fn invite(&self, node: &str, ttl: Duration) -> Result<(String, String)> {
+    async fn issue_token(&self, node: &str, ttl: Duration) -> Result<JoinCredentials> {
         let Running { client, server, .. } = &*self.0;
         anyhow::ensure!(self.0.ca_step.lock().is_none(), crate::ca_rotation::IN_PROGRESS);
         self.revoke(node).await?;
@@ -104,7 +104,7 @@ impl Enrollment for JoinTokens {
             Some(one_time),
         )
         .await?;
-        Ok((server.url(), token.to_string()))
+        Ok(JoinCredentials { server_url: server.url(), token: token.to_string() })
     }
 
     async fn release(&self, node: &str) -> Result<()> {

@@ -75,8 +75,9 @@ impl Record {
         recipients: &BTreeMap<u64, String>,
         has_node_ca: bool,
     ) -> Result<()> {
-        let (key, public_key) = kontiki_pki::service_account_key()?;
-        let mut private = PemFiles::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), key)]);
+        let kontiki_pki::SigningKey { private_key, public_key } =
+            kontiki_pki::service_account_key()?;
+        let mut private = PemFiles::from([(keys::SERVICE_ACCOUNT_KEY.to_owned(), private_key)]);
         self.public.insert(keys::SERVICE_ACCOUNT_PUBLIC.to_owned(), public_key);
         for (name, common_name) in keys::CA_NAMES {
             // Some TLS libraries try only the first CA of a bundle that has the issuer's name.

@@ -12,7 +12,7 @@ use kontiki_node::{
 };
 use kontiki_store::{
     kv::Kv,
-    service::identity::{self, Begin},
+    service::identity::{self, Identity},
 };
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -144,7 +144,7 @@ async fn ensure_added(server: &Enrolled) -> Result<()> {
     kontiki_host::files::create_directory(&directory)?;
     Ok(identity::write(
         &directory,
-        &Begin {
+        &Identity {
             cluster_id: added.cluster_id,
             member_id: added.member_id,
             members: BTreeMap::new(),

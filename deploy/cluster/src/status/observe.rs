@@ -209,7 +209,7 @@ async fn objects(
         .filter_map(NodeVolume::of)
         .collect();
     let records = records.map_err(|error| record_error("certificates", error)).unwrap_or_default();
-    let (node_groups, autoscaler_problems) =
+    let kontiki_autoscaler::Summary { groups: node_groups, problems: autoscaler_problems } =
         autoscaler.map_err(|error| record_error("node groups", error)).unwrap_or_default();
     Some(Objects { nodes, pods, jobs, claims, volumes, records, node_groups, autoscaler_problems })
 }

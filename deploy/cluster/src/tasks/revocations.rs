@@ -25,7 +25,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The input of the last successful sync.
 #[derive(Default)]
 pub struct SyncState {
-    cache_version: Option<(u64, i64)>,
+    cache_version: Option<kontiki_apiserver::cache::CacheVersion>,
     record_revisions: Option<Vec<i64>>,
 }
 

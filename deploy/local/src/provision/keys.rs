@@ -64,9 +64,9 @@ fn ensure_service_account_keys(directory: &Path) -> Result<ServiceAccountKeys> {
     let private = directory.join("service-account.key");
     let public = directory.join("service-account.pub");
     if !private.exists() {
-        let (key, public_key) = service_account_key()?;
-        write_atomically(&public, public_key.as_bytes(), PUBLIC)?;
-        write_atomically(&private, key.as_bytes(), SECRET)?;
+        let key = service_account_key()?;
+        write_atomically(&public, key.public_key.as_bytes(), PUBLIC)?;
+        write_atomically(&private, key.private_key.as_bytes(), SECRET)?;
     }
     let read =
         |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));

@@ -43,15 +43,15 @@ mod tests {
         let [private, public] = ["service-account.key", "service-account.rotation.pub"]
             .map(|name| directory.path().join(name));
         let [old, new] = [(); 2].map(|()| kontiki_pki::service_account_key().unwrap());
-        write_atomically(&private, old.0.as_bytes(), SECRET).unwrap();
+        write_atomically(&private, old.private_key.as_bytes(), SECRET).unwrap();
         let keys = load(private.clone(), Vec::new()).unwrap();
         // Signing checks the files at once.
         let sign = || keys.sign(&Default::default()).unwrap();
         let published = || keys.web_keys()["keys"].as_array().unwrap().len();
         let before = sign();
 
-        write_atomically(&public, old.1.as_bytes(), SECRET).unwrap();
-        write_atomically(&private, new.0.as_bytes(), SECRET).unwrap();
+        write_atomically(&public, old.public_key.as_bytes(), SECRET).unwrap();
+        write_atomically(&private, new.private_key.as_bytes(), SECRET).unwrap();
         let after = sign();
         assert!(keys.verify(&before).is_some() && keys.verify(&after).is_some());
         assert_eq!(published(), 2);

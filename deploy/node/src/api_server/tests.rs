@@ -49,7 +49,8 @@ fn renewed_certificate_is_served_at_next_handshake() {
             .unwrap()
             .to_vec()
     };
-    std::fs::write(file("service-account.key"), service_account_key().unwrap().0).unwrap();
+    std::fs::write(file("service-account.key"), service_account_key().unwrap().private_key)
+        .unwrap();
     let first = renew();
     let address: SocketAddr = "127.0.0.1:6443".parse().unwrap();
     let options = Options {

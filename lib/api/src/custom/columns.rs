@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::definition::{Column, Version};
+use super::crd::{Column, Version};
 use crate::{duration, object::meta};
 
 /// The field `columnDefinitions` of a table.
@@ -67,7 +67,7 @@ fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::definition::Definition;
+    use crate::custom::crd::Definition;
 
     #[test]
     fn cells_are_evaluated_from_json_paths() {

@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 
-use super::{definition::Version, prune, schema::Schema};
+use super::{crd::Version, prune, schema::Schema};
 use crate::{
     decode::{
         self, DecodeError, Decoded, Dialect, FieldValidation, go_json_type, go_syntax_error,
@@ -282,7 +282,7 @@ pub fn repair_root_metadata(object: &mut Value) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::definition::Definition;
+    use crate::custom::crd::Definition;
     use serde_json::json;
 
     fn crd(schema: Value) -> Definition {

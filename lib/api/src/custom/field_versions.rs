@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::{definition::Version, shape, strategy::Served};
+use super::{crd::Version, shape, strategy::Served};
 use crate::managed::{
     Owned, Versions,
     shape::{Kind, Node},
@@ -67,7 +67,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        custom::definition::Definition,
+        custom::crd::Definition,
         managed::{Application, FieldSet, Writer, apply},
         object::meta,
         status::Status,

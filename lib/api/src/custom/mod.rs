@@ -2,17 +2,17 @@
 //!
 //! Takes CRDs and objects as JSON and provides what registry entries provide for built-in kinds:
 //! decoding, pruning, defaulting, field errors and table rows. The module is pure; the API server
-//! decides which resources are served. Start at [`definition`] (the parsed CRD) and [`schema`] (the
+//! decides which resources are served. Start at [`crd`] (the parsed CRD) and [`schema`] (the
 //! schema of its objects).
 
 pub mod approval;
 pub mod ca_bundle;
 pub mod columns;
 pub mod costs;
+pub mod crd;
 pub mod declare;
 pub mod decode;
 pub mod defaults;
-pub mod definition;
 pub mod embedded;
 pub mod field_versions;
 pub mod formats;

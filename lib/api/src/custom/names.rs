@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{approval, ca_bundle, definition::Names, structural};
+use super::{approval, ca_bundle, crd::Names, structural};
 use crate::object::{Pointer, set_condition};
 
 /// Names that are taken in a group.
@@ -116,7 +116,7 @@ pub fn reconcile(object: &Value, used_names: &Taken, now: Timestamp) -> Value {
             now,
         ),
     }
-    let established = super::definition::has_condition(object, "Established");
+    let established = super::crd::has_condition(object, "Established");
     if !established && conflict.is_none() {
         let (status, reason, message) = match ca_bundle::problem(&object["spec"]["conversion"]) {
             Some(_) => ("False", "InvalidCABundle", "The conversion webhook CABundle is invalid"),

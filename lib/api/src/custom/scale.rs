@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::definition::Scale;
+use super::crd::Scale;
 use crate::{
     field::FieldError,
     go::{self, go_type},

@@ -12,10 +12,9 @@ use serde_json::Value;
 
 use super::{
     columns,
+    crd::{Definition, Version},
     decode::{self, Nulls},
-    defaults,
-    definition::{Definition, Version},
-    embedded, field_versions, lists, scale,
+    defaults, embedded, field_versions, lists, scale,
     schema::Schema,
     validate,
     validation_result::within,

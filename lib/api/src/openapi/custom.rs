@@ -171,7 +171,7 @@ fn add_embedded_resource_fields(schema: &mut Value, reference: &Value, v2: bool)
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::definition::Definition;
+    use crate::custom::crd::Definition;
     use std::sync::Arc;
 
     fn served(schema: Value) -> Served {

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::{Resource, Subresource};
 use crate::{
     custom::{
-        definition::{Definition, Version},
+        crd::{Definition, Version},
         strategy::{CustomStrategy, Served},
     },
     field::FieldError,

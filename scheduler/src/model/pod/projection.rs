@@ -30,7 +30,7 @@ struct ParsedSpec {
 
 fn metadata(update: &Update<'_, Pod>) -> Option<Meta> {
     let resource_version = u64::try_from(update.object.resource_version()).ok()?;
-    if let Some(previous) = update.unchanged(SectionName::Metadata) {
+    if let Some(previous) = update.previous_if_unchanged(SectionName::Metadata) {
         return Some(Meta { resource_version, ..previous.metadata.clone() });
     }
     let decoded: Meta = update.decode(SectionName::Metadata)?;
@@ -58,8 +58,9 @@ impl Pod {
             Arc::ptr_eq(&parsed.template, &template)
                 && parsed.allocations_digest == allocations_digest
         }) {
-            let previous =
-                update.unchanged(SectionName::Spec).map(|previous| previous.spec.node_name.clone());
+            let previous = update
+                .previous_if_unchanged(SectionName::Spec)
+                .map(|previous| previous.spec.node_name.clone());
             let spec = PodSpec {
                 node_name: previous.or_else(|| update.node_name())?,
                 common: parsed.common.clone(),

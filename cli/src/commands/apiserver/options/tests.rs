@@ -60,7 +60,7 @@ fn kubeadm_flags_are_converted_to_options() {
         (key.as_path(), verification_keys.as_slice()),
         (Path::new("/pki/sa.key"), &[PathBuf::from("/pki/sa.pub")][..])
     );
-    assert_eq!(options.front_proxy.unwrap().1, ["front-proxy-client"]);
+    assert_eq!(options.front_proxy.unwrap().allowed_names, ["front-proxy-client"]);
     assert!(options.kubelet_ca.is_none() && options.audit.is_none());
     assert_eq!(options.settings.anonymous, Anonymous::Everywhere);
     assert_eq!(options.settings.requests_max, 600);

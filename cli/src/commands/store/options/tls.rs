@@ -78,7 +78,7 @@ fn tls_files(
     let mut files = match (path("cert-file"), path("key-file")) {
         (Some(cert), Some(key)) => TlsFiles { cert, key, ..TlsFiles::default() },
         (None, None) if settings.is_enabled(&format!("{prefix}auto-tls")) => {
-            self_signed::keep(directory, hosts, years)
+            self_signed::load_or_generate(directory, hosts, years)
                 .map_err(|error| anyhow!("--{prefix}auto-tls: {error}"))?
         }
         (None, None) => return Ok(None),

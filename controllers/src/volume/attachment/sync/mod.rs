@@ -123,7 +123,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             .iter()
             .map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
         claim
-            .flat_map(|claim| caches.pods.indexed(&claim))
+            .flat_map(|claim| caches.pods.by_index(&claim))
             .for_each(|pod| enqueue(&pod.spec.node_name));
     };
     let enqueue_waiting_nodes = Arc::new(enqueue_waiting_nodes);
@@ -246,7 +246,7 @@ impl NodeSync {
             .claim_ref
             .iter()
             .map(|claim| format!("claim/{}/{}", claim.namespace, claim.name));
-        let pods = claim.flat_map(|claim| self.context.pods.indexed(&claim));
+        let pods = claim.flat_map(|claim| self.context.pods.by_index(&claim));
         let users = pods.filter(|pod| pod.spec.node_name != self.node && needs_volumes(pod));
         let mut names: Vec<String> = users.map(|pod| pod.metadata.name.clone()).collect();
         names.sort_unstable();
@@ -315,7 +315,7 @@ impl NodeSync {
             pod.pvc_keys().filter_map(claim).any(|claim| claim.spec.volume_name == volume)
         };
         for pod in self.pods.iter().filter(uses) {
-            self.context.recorder.by("attachdetach-controller").event(
+            self.context.recorder.for_component("attachdetach-controller").event(
                 &reference(&pod.metadata, PODS),
                 type_,
                 reason,

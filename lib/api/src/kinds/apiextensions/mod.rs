@@ -236,7 +236,7 @@ fn validate_names(crd_names: &At<'_>, errors: &mut Errors) {
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
     // The name is immutable, as are the group and plural that it is derived from.
     errors.retain(|error| error.field != "metadata.name");
-    let established = crate::custom::definition::has_condition(old, "Established");
+    let established = crate::custom::crd::has_condition(old, "Established");
     let mut immutable = vec!["/spec/group", "/spec/names/plural"];
     if established {
         immutable.extend(["/spec/scope", "/spec/names/kind"]);
