@@ -33,19 +33,23 @@ use crate::{
     topology_manager::{Rules, numa::Amounts},
 };
 
-/// The supported `apiVersion` and `kind`.
-const TYPE: (&str, &str) = ("kubelet.config.k8s.io/v1beta1", "KubeletConfiguration");
+const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
+const KIND: &str = "KubeletConfiguration";
 
 /// The kubelet's validated configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// Container log rotation policy.
+    #[deprecated(note = "logs=>log_rotation")]
     pub logs: Policy,
     /// Interval between log rotation checks.
+    #[deprecated(note = "logs_period=>log_monitor_interval")]
     pub logs_period: Duration,
     /// Whether `/logs/` serves the node's log files.
+    #[deprecated(note = "system_logs=>enable_system_log_handler")]
     pub system_logs: bool,
     /// Whether `/logs/` supports queries by service name.
+    #[deprecated(note = "log_query=>enable_system_log_query")]
     pub log_query: bool,
     /// Whether containers without a seccomp profile use `RuntimeDefault`.
     pub seccomp_default: bool,
@@ -54,6 +58,7 @@ pub struct Configuration {
     /// The cgroup driver to use if the CRI runtime does not report one.
     pub cgroup_driver: Option<CgroupDriver>,
     /// Directory of static pod manifests.
+    #[deprecated(note = "static_pods=>static_pod_path")]
     pub static_pods: Option<PathBuf>,
     /// Maximum number of pods on the node.
     pub pods_max: u64,
@@ -62,27 +67,35 @@ pub struct Configuration {
     /// CPU manager policy for exclusive CPUs.
     pub cpu_policy: cpu_manager::Policy,
     /// Topology manager policy for NUMA alignment.
+    #[deprecated(note = "placement=>topology_manager")]
     pub placement: Rules,
     /// Reserved memory by NUMA node; `None` unless the memory manager policy is `Static`.
+    #[deprecated(note = "memory_of_nodes=>reserved_memory")]
     pub memory_of_nodes: Option<BTreeMap<u32, Amounts>>,
     /// Whether Burstable pods may use the machine's swap space.
     pub limited_swap: bool,
     /// `singleProcessOOMKill`: whether an OOM kill hits one process instead of the whole container.
+    #[deprecated(note = "kills_singly=>single_process_oom_kill")]
     pub kills_singly: bool,
     /// `protectKernelDefaults`: whether to fail on unexpected kernel settings instead of changing
     /// them.
+    #[deprecated(note = "protects_kernel=>protect_kernel_defaults")]
     pub protects_kernel: bool,
     /// `kubeReserved` and `systemReserved`.
     pub reserved: [Reserved; 2],
     /// Node-pressure eviction policy.
     pub eviction: eviction::Policy,
     /// Image garbage collection policy.
+    #[deprecated(note = "images=>image_gc")]
     pub images: gc::Policy,
     /// Maximum number of parallel image pulls.
+    #[deprecated(note = "pulls_max=>max_parallel_image_pulls")]
     pub pulls_max: usize,
     /// Selects the images for which a pod's pull credentials are verified.
+    #[deprecated(note = "verification=>pull_verification")]
     pub verification: Verification,
     /// Maximum CrashLoopBackOff delay.
+    #[deprecated(note = "restart_wait_max=>max_container_restart_period")]
     pub restart_wait_max: Duration,
     /// Unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
@@ -97,6 +110,7 @@ pub struct Configuration {
     /// CA for client certificates of the kubelet API.
     pub client_ca: Option<PathBuf>,
     /// Grace periods for graceful node shutdown, lowest priority first; empty if it is disabled.
+    #[deprecated(note = "shutdown=>shutdown_periods")]
     pub shutdown: Vec<Period>,
 }
 
@@ -198,7 +212,7 @@ struct File {
     preloaded_images_verification_allowlist: Vec<String>,
     shutdown_grace_period: Option<String>,
     shutdown_grace_period_critical_pods: Option<String>,
-    shutdown_grace_period_by_pod_priority: Vec<ByPriority>,
+    shutdown_grace_period_by_pod_priority: Vec<ShutdownGracePeriodByPodPriority>,
     cpu_manager_policy: Option<String>,
     cpu_manager_policy_options: BTreeMap<String, String>,
     #[serde(rename = "reservedSystemCPUs")]
@@ -239,19 +253,19 @@ struct MemorySwap {
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Authentication {
-    x509: Certificates,
+    x509: X509Authentication,
 }
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-struct Certificates {
+struct X509Authentication {
     #[serde(rename = "clientCAFile")]
     client_ca_file: Option<PathBuf>,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct ByPriority {
+struct ShutdownGracePeriodByPodPriority {
     priority: i32,
     shutdown_grace_period_seconds: u64,
 }
@@ -261,11 +275,12 @@ struct ByPriority {
 struct ValidationErrors(Vec<String>);
 
 impl ValidationErrors {
-    fn add(&mut self, field: &str, value: impl std::fmt::Debug, why: &str) {
-        self.0.push(format!("{field} {value:?}: {why}"));
+    fn add(&mut self, field: &str, value: impl std::fmt::Debug, reason: &str) {
+        self.0.push(format!("{field} {value:?}: {reason}"));
     }
 
     /// Parses a Go duration, such as `1m30s`.
+    #[deprecated(note = "duration=>parse_duration")]
     fn duration(&mut self, field: &str, text: &str) -> Option<Duration> {
         let parsed = fixed_fields::parse_duration(text);
         if parsed.is_none() {
@@ -275,9 +290,10 @@ impl ValidationErrors {
     }
 
     /// Parses a duration for which zero means `default`, as for non-pointer fields in Go.
+    #[deprecated(note = "duration_or=>parse_duration_or")]
     fn duration_or(&mut self, field: &str, text: Option<&String>, default: Duration) -> Duration {
         text.and_then(|text| self.duration(field, text))
-            .filter(|span| !span.is_zero())
+            .filter(|duration| !duration.is_zero())
             .unwrap_or(default)
     }
 }
@@ -294,24 +310,25 @@ impl Configuration {
         let file: Option<File> =
             kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut errors = ValidationErrors::default();
-        let read =
+        let configuration =
             Self { seccomp_default, ..Self::default() }.with(file.unwrap_or_default(), &mut errors);
         let fields: Option<serde_norway::Mapping> =
             kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
-        let obeyed = serde_norway::to_value(File::default())
+        let implemented = serde_norway::to_value(File::default())
             .map_err(|error| Error::Format(error.to_string().into()))?;
-        if let (Some(fields), Some(obeyed)) = (fields, obeyed.as_mapping()) {
-            errors.0.extend(fixed_fields::unsupported_fields(&fields, obeyed));
+        if let (Some(fields), Some(implemented)) = (fields, implemented.as_mapping()) {
+            errors.0.extend(fixed_fields::unsupported_fields(&fields, implemented));
         }
-        if errors.0.is_empty() { Ok(read) } else { Err(Error::Values(errors.0)) }
+        if errors.0.is_empty() { Ok(configuration) } else { Err(Error::Values(errors.0)) }
     }
 
+    #[deprecated(note = "with=>apply_file")]
     fn with(mut self, file: File, errors: &mut ValidationErrors) -> Self {
-        for (field, actual, known) in
-            [("apiVersion", &file.api_version, TYPE.0), ("kind", &file.kind, TYPE.1)]
+        for (field, actual, supported) in
+            [("apiVersion", &file.api_version, API_VERSION), ("kind", &file.kind, KIND)]
         {
-            if let Some(actual) = actual.as_ref().filter(|actual| *actual != known) {
-                errors.add(field, actual, &format!("only {known} is supported"));
+            if let Some(actual) = actual.as_ref().filter(|actual| *actual != supported) {
+                errors.add(field, actual, &format!("only {supported} is supported"));
             }
         }
         if let Some(size) = &file.container_log_max_size {
@@ -340,14 +357,14 @@ impl Configuration {
         self.log_query = file.enable_system_log_query.unwrap_or(self.log_query);
         self.seccomp_default = file.seccomp_default.unwrap_or(self.seccomp_default);
         self.static_pods = file.static_pod_path.clone().filter(|path| !path.as_os_str().is_empty());
-        self.pods_max = file.max_pods.filter(|most| *most > 0).map_or(self.pods_max, u64::from);
-        self.pod_pids_max = file.pod_pids_limit.filter(|most| *most > 0);
+        self.pods_max = file.max_pods.filter(|limit| *limit > 0).map_or(self.pods_max, u64::from);
+        self.pod_pids_max = file.pod_pids_limit.filter(|limit| *limit > 0);
         self.reserved =
             [("kubeReserved", &file.kube_reserved), ("systemReserved", &file.system_reserved)]
-                .map(|(field, texts)| reserved(field, texts, errors));
-        self.read_runtime(&file, errors);
-        self.read_eviction(&file, errors);
-        self.read_placement(&file, errors);
+                .map(|(field, values)| parse_reserved(field, values, errors));
+        self.apply_runtime(&file, errors);
+        self.apply_eviction(&file, errors);
+        self.apply_resource_managers(&file, errors);
         self.kills_singly = file.single_process_oom_kill.unwrap_or_default();
         self.protects_kernel = file.protect_kernel_defaults;
         match file.memory_swap.swap_behavior.as_deref().unwrap_or_default() {
@@ -355,36 +372,36 @@ impl Configuration {
             "LimitedSwap" => self.limited_swap = true,
             other => errors.add("memorySwap.swapBehavior", other, "must be NoSwap or LimitedSwap"),
         }
-        self.read_images(&file, errors);
-        self.shutdown = shutdown(&file, errors);
+        self.apply_images(&file, errors);
+        self.shutdown = parse_shutdown_periods(&file, errors);
         if let Some(period) = &file.crash_loop_back_off.max_container_restart_period {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
             match errors.duration(field, period) {
-                Some(longest)
-                    if (Duration::from_secs(1)..=backoff::DEFAULT.max).contains(&longest) =>
+                Some(max_period)
+                    if (Duration::from_secs(1)..=backoff::DEFAULT.max).contains(&max_period) =>
                 {
-                    self.restart_wait_max = longest;
+                    self.restart_wait_max = max_period;
                 }
                 Some(_) => errors.add(field, period, "must be between 1s and 300s"),
                 None => {}
             }
         }
-        for (gate, is_open) in &file.feature_gates {
-            if let Some(why) = gates::refusal(gate, *is_open) {
-                errors.add(&format!("featureGates[{gate}]"), is_open, why);
+        for (gate, is_enabled) in &file.feature_gates {
+            if let Some(reason) = gates::validation_error(gate, *is_enabled) {
+                errors.add(&format!("featureGates[{gate}]"), is_enabled, reason);
             }
         }
-        let is_named = |path: &PathBuf| !path.as_os_str().is_empty();
+        let is_set = |path: &PathBuf| !path.as_os_str().is_empty();
         self.unsafe_sysctls = file.allowed_unsafe_sysctls;
         self.dns_servers = file.cluster_dns;
         self.cluster_domain = file.cluster_domain.filter(|domain| !domain.is_empty());
         self.provider_id = file.provider_id.filter(|id| !id.is_empty());
-        self.resolv_conf = file.resolv_conf.filter(is_named);
-        self.client_ca = file.authentication.x509.client_ca_file.filter(is_named);
+        self.resolv_conf = file.resolv_conf.filter(is_set);
+        self.client_ca = file.authentication.x509.client_ca_file.filter(is_set);
         self
     }
 
-    fn read_runtime(&mut self, file: &File, errors: &mut ValidationErrors) {
+    fn apply_runtime(&mut self, file: &File, errors: &mut ValidationErrors) {
         if let Some(text) = file.container_runtime_endpoint.as_ref().filter(|text| !text.is_empty())
         {
             let parsed = text
@@ -400,28 +417,28 @@ impl Configuration {
         }
     }
 
-    fn read_eviction(&mut self, file: &File, errors: &mut ValidationErrors) {
+    fn apply_eviction(&mut self, file: &File, errors: &mut ValidationErrors) {
         // As in Kubernetes, the file's thresholds replace all defaults unless
         // `mergeDefaultEvictionSettings` is set.
         if let Some(hard) = &file.eviction_hard {
-            let before = if file.merge_default_eviction_settings {
+            let defaults = if file.merge_default_eviction_settings {
                 default_thresholds()
             } else {
                 Thresholds::new()
             };
-            self.eviction.hard = read_thresholds("evictionHard", hard, before, errors);
+            self.eviction.hard = parse_thresholds("evictionHard", hard, defaults, errors);
         }
-        self.eviction.soft = soft_thresholds(file, errors);
+        self.eviction.soft = parse_soft_thresholds(file, errors);
         // Zero is invalid as a threshold, but is the default for minimum reclaim.
-        let is_something = |text: &str| !text.parse::<Quantity>().is_ok_and(Quantity::is_zero);
+        let is_nonzero = |text: &str| !text.parse::<Quantity>().is_ok_and(Quantity::is_zero);
         let reclaim = file
             .eviction_minimum_reclaim
             .clone()
             .into_iter()
-            .filter(|(_, text)| is_something(text))
+            .filter(|(_, text)| is_nonzero(text))
             .collect();
         self.eviction.reclaim =
-            read_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
+            parse_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
         self.eviction.grace_max = Duration::from_secs(file.eviction_max_pod_grace_period.into());
         let period = file.eviction_pressure_transition_period.as_ref();
         self.eviction.transition = errors.duration_or(
@@ -433,38 +450,38 @@ impl Configuration {
 }
 
 fn default_thresholds() -> Thresholds {
-    let one = |(name, text): &(&str, &str)| thresholds::parse(name, text).ok();
+    let parse = |(name, text): &(&str, &str)| thresholds::parse(name, text).ok();
     thresholds::DEFAULTS
         .iter()
-        .filter_map(one)
-        .filter_map(|(signal, least)| Some((signal, least?)))
+        .filter_map(parse)
+        .filter_map(|(signal, threshold)| Some((signal, threshold?)))
         .collect()
 }
 
-/// Parses thresholds by eviction signal and merges them into `wanted`.
-fn read_thresholds(
+/// Parses thresholds by eviction signal and merges them into `merged`.
+fn parse_thresholds(
     field: &str,
-    texts: &BTreeMap<String, String>,
-    mut wanted: Thresholds,
+    values: &BTreeMap<String, String>,
+    mut merged: Thresholds,
     errors: &mut ValidationErrors,
 ) -> Thresholds {
-    for (name, text) in texts {
+    for (name, text) in values {
         match thresholds::parse(name, text) {
-            Ok((signal, Some(least))) => drop(wanted.insert(signal, least)),
-            Ok((signal, None)) => drop(wanted.remove(&signal)),
+            Ok((signal, Some(threshold))) => drop(merged.insert(signal, threshold)),
+            Ok((signal, None)) => drop(merged.remove(&signal)),
             Err(error) => errors.add(&format!("{field}[{name}]"), text, &error.to_string()),
         }
     }
-    wanted
+    merged
 }
 
-fn reserved(
+fn parse_reserved(
     field: &str,
-    texts: &BTreeMap<String, String>,
+    values: &BTreeMap<String, String>,
     errors: &mut ValidationErrors,
 ) -> Reserved {
     let mut reserved = Reserved::default();
-    for (resource, text) in texts {
+    for (resource, text) in values {
         if let Err(error) = reserved.add(resource, text) {
             errors.add(&format!("{field}[{resource}]"), text, &error.to_string());
         }
@@ -472,25 +489,27 @@ fn reserved(
     reserved
 }
 
-fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signal, SoftThreshold> {
+fn parse_soft_thresholds(
+    file: &File,
+    errors: &mut ValidationErrors,
+) -> BTreeMap<Signal, SoftThreshold> {
     let mut soft = BTreeMap::new();
-    for (signal, least) in
-        read_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors)
+    for (signal, threshold) in
+        parse_thresholds("evictionSoft", &file.eviction_soft, Thresholds::new(), errors)
     {
         let name = signal.name();
         match file.eviction_soft_grace_period.get(name) {
             Some(text) => {
                 let grace = errors.duration(&format!("evictionSoftGracePeriod[{name}]"), text);
-                soft.extend(
-                    grace
-                        .map(|grace_period| (signal, SoftThreshold { value: least, grace_period })),
-                );
+                soft.extend(grace.map(|grace_period| {
+                    (signal, SoftThreshold { value: threshold, grace_period })
+                }));
             }
             None => {
-                let written = file.eviction_soft.get(name).map_or("", String::as_str);
+                let threshold_text = file.eviction_soft.get(name).map_or("", String::as_str);
                 errors.add(
                     &format!("evictionSoft[{name}]"),
-                    written,
+                    threshold_text,
                     "evictionSoftGracePeriod must also specify this signal",
                 );
             }
@@ -499,14 +518,14 @@ fn soft_thresholds(file: &File, errors: &mut ValidationErrors) -> BTreeMap<Signa
     soft
 }
 
-fn shutdown(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
+fn parse_shutdown_periods(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
     let mut duration = |field, text: &Option<String>| {
         text.as_ref().and_then(|text| errors.duration(field, text)).unwrap_or_default()
     };
-    let all = duration("shutdownGracePeriod", &file.shutdown_grace_period);
+    let total = duration("shutdownGracePeriod", &file.shutdown_grace_period);
     let critical =
         duration("shutdownGracePeriodCriticalPods", &file.shutdown_grace_period_critical_pods);
-    if critical > all {
+    if critical > total {
         errors.add(
             "shutdownGracePeriodCriticalPods",
             critical,
@@ -514,7 +533,7 @@ fn shutdown(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
         );
     }
     let by_priority = &file.shutdown_grace_period_by_pod_priority;
-    let is_set = !all.is_zero() || !critical.is_zero();
+    let is_set = !total.is_zero() || !critical.is_zero();
     if is_set && !by_priority.is_empty() {
         errors.add(
             "shutdownGracePeriodByPodPriority",
@@ -523,11 +542,11 @@ fn shutdown(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
         );
     }
     if by_priority.is_empty() {
-        return crate::shutdown::periods(all, critical);
+        return crate::shutdown::periods(total, critical);
     }
-    let period = |one: &ByPriority| Period {
-        priority: one.priority,
-        grace: Duration::from_secs(one.shutdown_grace_period_seconds),
+    let period = |entry: &ShutdownGracePeriodByPodPriority| Period {
+        priority: entry.priority,
+        grace: Duration::from_secs(entry.shutdown_grace_period_seconds),
     };
     let mut periods: Vec<Period> = by_priority.iter().map(period).collect();
     periods.sort_by_key(|period| period.priority);

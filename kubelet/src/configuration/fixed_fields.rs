@@ -103,9 +103,9 @@ const FIXED_FIELDS: &[(&str, &[&str])] = &[
 ];
 /// Any value is accepted: the kubelet uses only AEAD ciphers with forward secrecy, which such lists
 /// are meant to enforce.
-const CIPHERS: &str = "tlsCipherSuites";
+const CIPHER_SUITES_FIELD: &str = "tlsCipherSuites";
 /// The fixed fields whose value is a list.
-const LISTS: [&str; 1] = ["enforceNodeAllocatable"];
+const LIST_FIELDS: [&str; 1] = ["enforceNodeAllocatable"];
 
 /// The fixed fields with their values, as a running kubelet reports them. Fields without a value
 /// are omitted.
@@ -115,50 +115,59 @@ pub fn fixed_values() -> serde_json::Map<String, serde_json::Value> {
         let value =
             values.first().and_then(|text| serde_norway::from_str::<serde_json::Value>(text).ok());
         let Some(value) = value else { continue };
-        let place = path.split('.').fold(&mut fields, |place, name| &mut place[name]);
-        *place = if LISTS.contains(path) { serde_json::json!([value]) } else { value };
+        let slot = path.split('.').fold(&mut fields, |slot, name| &mut slot[name]);
+        *slot = if LIST_FIELDS.contains(path) { serde_json::json!([value]) } else { value };
     }
     fields.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
-/// Returns an error message for each unknown field or unsupported value. `obeyed` are the fields
-/// that are parsed elsewhere.
-pub fn unsupported_fields(file: &Mapping, obeyed: &Mapping) -> Vec<String> {
-    let mut found = Vec::new();
-    check_fields("", file, Some(obeyed), &mut found);
-    found
+/// Returns an error message for each unknown field or unsupported value. `implemented` are the
+/// fields that are parsed elsewhere.
+pub fn unsupported_fields(file: &Mapping, implemented: &Mapping) -> Vec<String> {
+    let mut errors = Vec::new();
+    check_fields("", file, Some(implemented), &mut errors);
+    errors
 }
 
-fn check_fields(group: &str, fields: &Mapping, obeyed: Option<&Mapping>, found: &mut Vec<String>) {
+fn check_fields(
+    prefix: &str,
+    fields: &Mapping,
+    implemented: Option<&Mapping>,
+    errors: &mut Vec<String>,
+) {
     for (name, value) in fields {
-        let path = format!("{group}{}", format_value(name));
-        let inside = obeyed.and_then(|obeyed| obeyed.get(name));
-        let is_group = inside.and_then(Value::as_mapping).is_some_and(|inside| !inside.is_empty())
-            || FIXED_FIELDS.iter().any(|(known, _)| {
-                known.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
+        let path = format!("{prefix}{}", format_value(name));
+        let implemented_field = implemented.and_then(|implemented| implemented.get(name));
+        let is_section = implemented_field
+            .and_then(Value::as_mapping)
+            .is_some_and(|implemented_field| !implemented_field.is_empty())
+            || FIXED_FIELDS.iter().any(|(fixed_path, _)| {
+                fixed_path.strip_prefix(path.as_str()).is_some_and(|rest| rest.starts_with('.'))
             });
-        let why = match (value, FIXED_FIELDS.iter().find(|(known, _)| *known == path)) {
-            (Value::Mapping(fields), _) if is_group => {
+        let reason = match (value, FIXED_FIELDS.iter().find(|(fixed_path, _)| *fixed_path == path))
+        {
+            (Value::Mapping(fields), _) if is_section => {
                 check_fields(
                     &format!("{path}."),
                     fields,
-                    inside.and_then(Value::as_mapping),
-                    found,
+                    implemented_field.and_then(Value::as_mapping),
+                    errors,
                 );
                 continue;
             }
-            (Value::Null, _) if is_group => continue,
-            _ if inside.is_some() || path == CIPHERS => continue,
-            (_, Some((_, settled)))
-                if is_unset(value) || settled.iter().any(|settled| is_same(value, settled)) =>
+            (Value::Null, _) if is_section => continue,
+            _ if implemented_field.is_some() || path == CIPHER_SUITES_FIELD => continue,
+            (_, Some((_, accepted)))
+                if is_unset(value)
+                    || accepted.iter().any(|accepted| matches_accepted(value, accepted)) =>
             {
                 continue;
             }
-            (_, Some((_, [only, ..]))) => format!("this kubelet supports only {only}"),
+            (_, Some((_, [supported, ..]))) => format!("this kubelet supports only {supported}"),
             (_, Some(_)) => "this kubelet does not support this field".to_owned(),
             (_, None) => "unknown field".to_owned(),
         };
-        found.push(format!("{path} {:?}: {why}", format_value(value)));
+        errors.push(format!("{path} {:?}: {reason}", format_value(value)));
     }
 }
 
@@ -182,9 +191,10 @@ fn is_unset(value: &Value) -> bool {
     }
 }
 
-fn is_same(value: &Value, settled: &str) -> bool {
+fn matches_accepted(value: &Value, accepted: &str) -> bool {
     let text = format_value(value);
-    text == settled || parse_duration(&text).is_some_and(|one| parse_duration(settled) == Some(one))
+    text == accepted
+        || parse_duration(&text).is_some_and(|duration| parse_duration(accepted) == Some(duration))
 }
 
 /// Parses a Go duration, such as `1m30s`.
@@ -192,5 +202,5 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     if text == "0" {
         return Some(Duration::ZERO);
     }
-    text.parse::<SignedDuration>().ok().and_then(|span| Duration::try_from(span).ok())
+    text.parse::<SignedDuration>().ok().and_then(|duration| Duration::try_from(duration).ok())
 }

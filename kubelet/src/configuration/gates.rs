@@ -90,14 +90,14 @@ const DISABLED: &str = "\
 
 /// Returns an error message if the gate is unknown or the requested value differs from its fixed
 /// one.
-pub fn refusal(gate: &str, is_open: bool) -> Option<&'static str> {
-    let is_among = |gates: &str| gates.split(' ').any(|known| known == gate);
-    match (is_among(ENABLED), is_among(DISABLED)) {
+pub fn validation_error(gate: &str, is_enabled: bool) -> Option<&'static str> {
+    let is_listed_in = |gates: &str| gates.split(' ').any(|name| name == gate);
+    match (is_listed_in(ENABLED), is_listed_in(DISABLED)) {
         (false, false) => Some("unrecognized feature gate"),
-        (true, _) if !is_open => {
+        (true, _) if !is_enabled => {
             Some("always enabled in this kubelet, which is the default in Kubernetes 1.36")
         }
-        (_, true) if is_open => {
+        (_, true) if is_enabled => {
             Some("always disabled in this kubelet, which is the default in Kubernetes 1.36")
         }
         _ => None,
@@ -111,12 +111,13 @@ mod tests {
     #[test]
     fn feature_gate_accepts_only_its_default() {
         assert_eq!(
-            (refusal("GracefulNodeShutdown", true), refusal("AllAlpha", false)),
+            (validation_error("GracefulNodeShutdown", true), validation_error("AllAlpha", false)),
             (None, None)
         );
         assert!(
-            refusal("GracefulNodeShutdown", false).is_some() && refusal("AllAlpha", true).is_some()
+            validation_error("GracefulNodeShutdown", false).is_some()
+                && validation_error("AllAlpha", true).is_some()
         );
-        assert_eq!(refusal("Graceful", true), Some("unrecognized feature gate"));
+        assert_eq!(validation_error("Graceful", true), Some("unrecognized feature gate"));
     }
 }

@@ -7,7 +7,7 @@ use crate::images::verification::Verification;
 
 impl Configuration {
     /// Applies and validates the image fields.
-    pub(super) fn read_images(&mut self, file: &File, errors: &mut ValidationErrors) {
+    pub(super) fn apply_images(&mut self, file: &File, errors: &mut ValidationErrors) {
         self.images.high = file.image_gc_high_threshold_percent.unwrap_or(self.images.high);
         self.images.low = file.image_gc_low_threshold_percent.unwrap_or(self.images.low);
         if self.images.high > 100 {
@@ -26,35 +26,35 @@ impl Configuration {
         }
         let age = file.image_minimum_gc_age.as_ref();
         self.images.age_min = errors.duration_or("imageMinimumGCAge", age, self.images.age_min);
-        let longest = errors.duration_or(
+        let max_age = errors.duration_or(
             "imageMaximumGCAge",
             file.image_maximum_gc_age.as_ref(),
             Duration::ZERO,
         );
-        if !longest.is_zero() && longest <= self.images.age_min {
-            errors.add("imageMaximumGCAge", longest, "must be greater than imageMinimumGCAge");
+        if !max_age.is_zero() && max_age <= self.images.age_min {
+            errors.add("imageMaximumGCAge", max_age, "must be greater than imageMinimumGCAge");
         }
-        self.images.age_max = Some(longest).filter(|longest| !longest.is_zero());
+        self.images.age_max = Some(max_age).filter(|max_age| !max_age.is_zero());
         let policy = &file.image_pull_credentials_verification_policy;
-        let listed = &file.preloaded_images_verification_allowlist;
-        match Verification::read(policy.as_deref(), listed) {
+        let allowlist = &file.preloaded_images_verification_allowlist;
+        match Verification::parse(policy.as_deref(), allowlist) {
             Ok(verification) => self.verification = verification,
-            Err((field, why)) => errors.add(field, (policy, listed), &why),
+            Err(error) => errors.add(error.field(), (policy, allowlist), &error.to_string()),
         }
         let is_serial = file.serialize_image_pulls == Some(true);
         match file.max_parallel_image_pulls {
             None if is_serial => self.pulls_max = 1,
             None => {}
-            Some(most) if most > 1 && is_serial => {
+            Some(limit) if limit > 1 && is_serial => {
                 errors.add(
                     "maxParallelImagePulls",
-                    most,
+                    limit,
                     "cannot be larger than 1 unless serializeImagePulls is false",
                 );
             }
-            Some(most) => match usize::try_from(most) {
-                Ok(most) if most > 0 => self.pulls_max = most,
-                _ => errors.add("maxParallelImagePulls", most, "must be a positive number"),
+            Some(limit) => match usize::try_from(limit) {
+                Ok(limit) if limit > 0 => self.pulls_max = limit,
+                _ => errors.add("maxParallelImagePulls", limit, "must be a positive number"),
             },
         }
     }

@@ -22,7 +22,7 @@ pub struct ReservedMemory {
 }
 
 /// Topology manager policies by name.
-const POLICIES: [(&str, Policy); 4] = [
+const TOPOLOGY_POLICIES: [(&str, Policy); 4] = [
     ("none", Policy::None),
     ("best-effort", Policy::BestEffort),
     ("restricted", Policy::Restricted),
@@ -49,14 +49,14 @@ fn parse_bool(text: &str) -> Option<bool> {
 impl Policy {
     /// The value of `topologyManagerPolicy`.
     pub fn name(self) -> &'static str {
-        POLICIES.iter().find(|(_, policy)| *policy == self).map_or("", |(name, _)| name)
+        TOPOLOGY_POLICIES.iter().find(|(_, policy)| *policy == self).map_or("", |(name, _)| name)
     }
 }
 
 impl Configuration {
     /// Applies and validates the managers' fields. The reservations and eviction thresholds must be
     /// read first.
-    pub(super) fn read_placement(&mut self, file: &File, errors: &mut ValidationErrors) {
+    pub(super) fn apply_resource_managers(&mut self, file: &File, errors: &mut ValidationErrors) {
         if let Some(list) = file.reserved_system_cpus.as_ref().filter(|list| !list.is_empty()) {
             let reserved = topology::parse(list);
             if reserved.is_empty() {
@@ -64,16 +64,16 @@ impl Configuration {
             }
             // `reservedSystemCPUs` overrides the CPU of `kubeReserved` and `systemReserved`.
             let [kubelet, system] = &mut self.reserved;
-            (kubelet.cpu_millis, system.cpu_millis) =
-                (u64::try_from(reserved.len()).unwrap_or(0) * 1000, 0);
+            kubelet.cpu_millis = u64::try_from(reserved.len()).unwrap_or(0) * 1000;
+            system.cpu_millis = 0;
             self.cpu_policy.reserved = Some(reserved);
         }
         match file.cpu_manager_policy.as_deref().unwrap_or_default() {
             "" | "none" => {}
             "static" if self.reserved.iter().all(|reserved| reserved.cpu_millis == 0) => {
-                let why = "the static policy requires systemReserved.cpu + kubeReserved.cpu to be \
-                           greater than zero";
-                errors.add("cpuManagerPolicy", "static", why);
+                let reason = "the static policy requires systemReserved.cpu + kubeReserved.cpu to \
+                              be greater than zero";
+                errors.add("cpuManagerPolicy", "static", reason);
             }
             "static" => self.cpu_policy.is_static = true,
             other => errors.add("cpuManagerPolicy", other, "must be none or static"),
@@ -82,8 +82,12 @@ impl Configuration {
             let field = format!("cpuManagerPolicyOptions[{option}]");
             match (option.as_str(), parse_bool(text)) {
                 (_, None) => errors.add(&field, text, "must be true or false"),
-                ("full-pcpus-only", Some(is_on)) => self.cpu_policy.full_pcpus_only = is_on,
-                ("strict-cpu-reservation", Some(is_on)) => self.cpu_policy.is_strict = is_on,
+                ("full-pcpus-only", Some(is_enabled)) => {
+                    self.cpu_policy.full_pcpus_only = is_enabled
+                }
+                ("strict-cpu-reservation", Some(is_enabled)) => {
+                    self.cpu_policy.is_strict = is_enabled
+                }
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
                 _ => errors.add(
                     &field,
@@ -92,7 +96,7 @@ impl Configuration {
                 ),
             }
         }
-        self.read_rules(file, errors);
+        self.apply_topology_manager(file, errors);
         match file.memory_manager_policy.as_deref().unwrap_or_default() {
             "" | "None" if file.reserved_memory.is_empty() => {}
             "" | "None" => {
@@ -102,18 +106,18 @@ impl Configuration {
                     "requires memoryManagerPolicy: Static",
                 );
             }
-            "Static" => self.memory_of_nodes = Some(self.reserved_memory(file, errors)),
+            "Static" => self.memory_of_nodes = Some(self.parse_reserved_memory(file, errors)),
             other => errors.add("memoryManagerPolicy", other, "must be None or Static"),
         }
     }
 
-    fn read_rules(&mut self, file: &File, errors: &mut ValidationErrors) {
+    fn apply_topology_manager(&mut self, file: &File, errors: &mut ValidationErrors) {
         let policy = file
             .topology_manager_policy
             .as_deref()
             .filter(|policy| !policy.is_empty())
             .unwrap_or("none");
-        match POLICIES.iter().find(|(name, _)| *name == policy) {
+        match TOPOLOGY_POLICIES.iter().find(|(name, _)| *name == policy) {
             Some((_, policy)) => self.placement.policy = *policy,
             None => errors.add(
                 "topologyManagerPolicy",
@@ -130,11 +134,13 @@ impl Configuration {
             let field = format!("topologyManagerPolicyOptions[{option}]");
             match option.as_str() {
                 "prefer-closest-numa-nodes" => match parse_bool(text) {
-                    Some(is_on) => self.placement.prefers_closest = is_on,
+                    Some(is_enabled) => self.placement.prefers_closest = is_enabled,
                     None => errors.add(&field, text, "must be true or false"),
                 },
                 "max-allowable-numa-nodes" => match text.parse() {
-                    Ok(most) if most >= self.placement.nodes_max => self.placement.nodes_max = most,
+                    Ok(limit) if limit >= self.placement.nodes_max => {
+                        self.placement.nodes_max = limit
+                    }
                     _ => errors.add(&field, text, "must be a number of at least 8"),
                 },
                 _ => errors.add(&field, text, "unknown option"),
@@ -144,45 +150,48 @@ impl Configuration {
 
     /// Reserved bytes by NUMA node. The total must equal the reservations plus the hard eviction
     /// threshold.
-    fn reserved_memory(
+    fn parse_reserved_memory(
         &self,
         file: &File,
         errors: &mut ValidationErrors,
     ) -> BTreeMap<u32, Amounts> {
         let mut nodes = BTreeMap::<u32, Amounts>::new();
         let mut total = 0;
-        for one in &file.reserved_memory {
-            for (kind, text) in &one.limits {
+        for reservation in &file.reserved_memory {
+            for (resource, text) in &reservation.limits {
                 let bytes = text
                     .parse::<Quantity>()
                     .ok()
                     .and_then(|amount| u64::try_from(amount.whole()).ok());
-                match bytes.filter(|_| kind == "memory") {
+                match bytes.filter(|_| resource == "memory") {
                     Some(bytes) => {
                         total += bytes;
-                        nodes.entry(one.numa_node).or_default().insert(kind.clone(), bytes);
+                        nodes
+                            .entry(reservation.numa_node)
+                            .or_default()
+                            .insert(resource.clone(), bytes);
                     }
                     None => errors.add(
-                        &format!("reservedMemory[{kind}]"),
+                        &format!("reservedMemory[{resource}]"),
                         text,
                         "must be a quantity of memory",
                     ),
                 }
             }
         }
-        let kept: u64 = self.reserved.iter().map(|reserved| reserved.memory_bytes).sum();
-        let wanted = match self.eviction.hard.get(&Signal::Memory) {
-            Some(ThresholdValue::Amount(least)) => Some(kept + least),
+        let reserved_bytes: u64 = self.reserved.iter().map(|reserved| reserved.memory_bytes).sum();
+        let expected = match self.eviction.hard.get(&Signal::Memory) {
+            Some(ThresholdValue::Amount(threshold)) => Some(reserved_bytes + threshold),
             // A percentage depends on the machine's memory, so the total cannot be checked here.
             Some(ThresholdValue::PartsPerMillion(_)) => None,
-            None => Some(kept),
+            None => Some(reserved_bytes),
         };
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != total) {
-            let why = format!(
-                "must be {wanted} bytes of memory in total: the sum of kubeReserved, \
+        if let Some(expected) = expected.filter(|expected| *expected != total) {
+            let reason = format!(
+                "must be {expected} bytes of memory in total: the sum of kubeReserved, \
                  systemReserved and evictionHard"
             );
-            errors.add("reservedMemory", total, &why);
+            errors.add("reservedMemory", total, &reason);
         }
         nodes
     }

@@ -7,9 +7,9 @@ fn validation_errors(text: &str) -> String {
 
 #[test]
 fn seccomp_default_in_the_file_overrides_the_profile() {
-    let is_on =
+    let is_enabled =
         |text: &str| Configuration::parse_with_seccomp_default(text, true).unwrap().seccomp_default;
-    assert!(is_on("") && is_on("maxPods: 5") && !is_on("seccompDefault: false"));
+    assert!(is_enabled("") && is_enabled("maxPods: 5") && !is_enabled("seccompDefault: false"));
 }
 
 #[test]
@@ -30,11 +30,11 @@ fn log_seccomp_and_shutdown_settings_are_parsed() {
                 enableSystemLogQuery: true\n\
                 shutdownGracePeriod: 30s\n\
                 shutdownGracePeriodCriticalPods: 10s\n";
-    let read = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(read.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
-    assert_eq!(read.logs_period, Duration::from_secs(90));
-    assert!(read.seccomp_default && read.system_logs && read.log_query);
-    let graces: Vec<_> = read.shutdown.iter().map(|period| period.grace.as_secs()).collect();
+    let parse = Configuration::parse(text).unwrap_or_default();
+    assert_eq!(parse.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
+    assert_eq!(parse.logs_period, Duration::from_secs(90));
+    assert!(parse.seccomp_default && parse.system_logs && parse.log_query);
+    let graces: Vec<_> = parse.shutdown.iter().map(|period| period.grace.as_secs()).collect();
     assert_eq!(graces, [20, 10]);
     let never = Configuration::parse("containerLogMaxSize: \"-1\"").unwrap_or_default();
     assert_eq!(never.logs.bytes_max, None);
@@ -67,11 +67,11 @@ fn soft_eviction_threshold_requires_a_grace_period() {
     let soft = "evictionSoft: {memory.available: 1Gi}\n\
                 evictionMinimumReclaim: {memory.available: 0Mi, nodefs.available: 1Gi}\n\
                 evictionMaxPodGracePeriod: 60\n";
-    let read = Configuration::parse(&format!(
+    let parse = Configuration::parse(&format!(
         "{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}"
     ))
     .unwrap_or_default();
-    let eviction = read.eviction;
+    let eviction = parse.eviction;
     assert_eq!(
         eviction.soft,
         [(
@@ -85,25 +85,25 @@ fn soft_eviction_threshold_requires_a_grace_period() {
     );
     assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
     assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));
-    let alone = validation_errors(soft);
+    let without_grace_period = validation_errors(soft);
     assert!(
-        alone.contains(
+        without_grace_period.contains(
             "evictionSoft[memory.available] \"1Gi\": evictionSoftGracePeriod must also specify \
              this signal"
         ),
-        "{alone}"
+        "{without_grace_period}"
     );
 }
 
 #[test]
 fn reserved_resources_and_pod_limits_are_parsed() {
-    let read = Configuration::parse(
+    let parse = Configuration::parse(
         "maxPods: 20\npodPidsLimit: 100\nkubeReserved: {cpu: 100m}\nsystemReserved: {memory: 1Ki}",
     );
-    let read = read.unwrap_or_default();
-    assert_eq!((read.pods_max, read.pod_pids_max), (20, Some(100)));
+    let parse = parse.unwrap_or_default();
+    assert_eq!((parse.pods_max, parse.pod_pids_max), (20, Some(100)));
     assert_eq!(
-        read.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)),
+        parse.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)),
         [(100, 0), (0, 1024)]
     );
     assert!(validation_errors("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
@@ -113,13 +113,13 @@ fn reserved_resources_and_pod_limits_are_parsed() {
     );
     assert!(
         Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}")
-            .is_ok_and(|read| read.cpu_policy.is_static)
+            .is_ok_and(|parse| parse.cpu_policy.is_static)
     );
 }
 
 #[test]
 fn cpu_memory_and_topology_manager_settings_are_parsed() {
-    let read = Configuration::parse(
+    let parse = Configuration::parse(
         "cpuManagerPolicy: static\n\
          cpuManagerPolicyOptions: {full-pcpus-only: \"true\", align-by-socket: \"false\"}\n\
          reservedSystemCPUs: 0,4-5\n\
@@ -131,32 +131,37 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
          memoryManagerPolicy: Static\n\
          reservedMemory: [{numaNode: 1, limits: {memory: 1000Mi}}]\n",
     );
-    let read = read.unwrap_or_default();
+    let parse = parse.unwrap_or_default();
     let reserved = Some([0, 4, 5].into());
     assert_eq!(
-        read.cpu_policy,
-        cpu_manager::Policy { is_static: true, full_pcpus_only: true, is_strict: false, reserved }
+        parse.cpu_policy,
+        cpu_manager::Policy {
+            is_static: true,
+            full_pcpus_only: true,
+            is_strict: false,
+            reserved
+        }
     );
-    assert_eq!(read.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
+    assert_eq!(parse.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!(
-        (read.placement.policy.name(), read.placement.is_pod_scope, read.placement.nodes_max),
+        (parse.placement.policy.name(), parse.placement.is_pod_scope, parse.placement.nodes_max),
         ("restricted", true, 16)
     );
     assert_eq!(
-        read.memory_of_nodes,
+        parse.memory_of_nodes,
         Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into())
     );
     assert!(
         validation_errors("cpuManagerPolicyOptions: {align-by-socket: \"true\"}")
             .contains("supports only full-pcpus-only")
     );
-    let read =
+    let parse =
         Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true")
             .unwrap_or_default();
-    assert!(read.limited_swap && read.kills_singly);
+    assert!(parse.limited_swap && parse.kills_singly);
     assert!(
         Configuration::parse("memorySwap: {swapBehavior: NoSwap}")
-            .is_ok_and(|read| !read.limited_swap)
+            .is_ok_and(|parse| !parse.limited_swap)
     );
     assert!(validation_errors("topologyManagerPolicy: near").contains("must be none, best-effort"));
     assert!(
@@ -170,8 +175,8 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
     let text = "shutdownGracePeriodByPodPriority:\n\
                 - {priority: 100, shutdownGracePeriodSeconds: 1}\n\
                 - {priority: 0, shutdownGracePeriodSeconds: 2}\n";
-    let read = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(read.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
+    let parse = Configuration::parse(text).unwrap_or_default();
+    assert_eq!(parse.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
 }
 
 #[test]
@@ -239,15 +244,15 @@ syncFrequency: 60s
 volumeStatsAggPeriod: 0s
 ";
     assert_eq!(validation_errors(text), "");
-    let read = Configuration::parse(text).unwrap_or_default();
+    let parse = Configuration::parse(text).unwrap_or_default();
     let default = Configuration::default();
     assert_eq!(
-        (read.eviction.transition, read.images.age_min),
+        (parse.eviction.transition, parse.images.age_min),
         (default.eviction.transition, default.images.age_min)
     );
-    assert_eq!(read.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
+    assert_eq!(parse.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
     assert_eq!(
-        read.dns_servers,
+        parse.dns_servers,
         ["10.96.0.10".parse::<IpAddr>().unwrap_or(IpAddr::from([0, 0, 0, 0]))]
     );
 }
@@ -272,7 +277,7 @@ readOnlyPort: 0
 tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]
 ";
     assert_eq!(validation_errors(text), "");
-    assert!(Configuration::parse(text).is_ok_and(|read| read.protects_kernel));
+    assert!(Configuration::parse(text).is_ok_and(|parse| parse.protects_kernel));
 }
 
 #[test]
@@ -295,12 +300,16 @@ fn unsupported_settings_are_rejected_with_their_field_path() {
 
 #[test]
 fn parallel_image_pull_limit_is_configurable() {
-    let most = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
+    let max_pulls = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
     assert_eq!(
-        (most(""), most("serializeImagePulls: false"), most("serializeImagePulls: true")),
+        (
+            max_pulls(""),
+            max_pulls("serializeImagePulls: false"),
+            max_pulls("serializeImagePulls: true")
+        ),
         (5, 5, 1)
     );
-    assert_eq!(most("serializeImagePulls: false\nmaxParallelImagePulls: 9"), 9);
+    assert_eq!(max_pulls("serializeImagePulls: false\nmaxParallelImagePulls: 9"), 9);
     assert!(validation_errors("maxParallelImagePulls: 0").contains("must be a positive number"));
     assert!(
         validation_errors("serializeImagePulls: true\nmaxParallelImagePulls: 2")
@@ -310,10 +319,10 @@ fn parallel_image_pull_limit_is_configurable() {
 
 #[test]
 fn maximum_restart_backoff_is_configurable() {
-    let longest =
+    let max_period =
         |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
     assert_eq!(
-        (longest(""), longest("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")),
+        (max_period(""), max_period("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")),
         (300, 5)
     );
     assert!(
@@ -331,20 +340,23 @@ fn feature_gates_are_accepted_only_with_their_fixed_values() {
         ),
         ""
     );
-    let refused = validation_errors("featureGates: {EventedPLEG: true, Nothing: true}");
+    let rejected = validation_errors("featureGates: {EventedPLEG: true, Nothing: true}");
     assert!(
-        refused.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"),
-        "{refused}"
+        rejected.contains("featureGates[EventedPLEG] true: always disabled in this kubelet"),
+        "{rejected}"
     );
-    assert!(refused.contains("featureGates[Nothing] true: unrecognized feature gate"), "{refused}");
+    assert!(
+        rejected.contains("featureGates[Nothing] true: unrecognized feature gate"),
+        "{rejected}"
+    );
 }
 
 #[test]
 fn configuration_is_parsed_as_yaml_1_1() {
-    let read =
+    let parse =
         Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n")
             .unwrap();
-    assert_eq!((read.seccomp_default, read.pods_max), (true, 1000));
+    assert_eq!((parse.seccomp_default, parse.pods_max), (true, 1000));
     let error = anyhow::Error::from(Configuration::parse("maxPods: many").unwrap_err());
     assert!(format!("{error:#}").contains("maxPods: invalid type"), "{error:#}");
 }

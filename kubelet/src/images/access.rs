@@ -25,7 +25,8 @@ const FILE: &str = "image_access.json";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Credential {
     /// UID of the source Secret. Credentials rotated within the same Secret still match.
-    secret: String,
+    #[serde(rename = "secret")]
+    secret_uid: String,
     hash: String,
 }
 
@@ -39,19 +40,20 @@ impl Credential {
         if !auth.identity_token.is_empty() || !auth.registry_token.is_empty() {
             text = format!("tokens {:?} {:?} {text}", auth.identity_token, auth.registry_token);
         }
-        Self { secret: secret.to_owned(), hash: hex::encode(Sha256::digest(text)) }
+        Self { secret_uid: secret.to_owned(), hash: hex::encode(Sha256::digest(text)) }
     }
 
-    fn is_as_good_as(&self, other: &Self) -> bool {
-        self.hash == other.hash || self.secret == other.secret
+    fn matches(&self, other: &Self) -> bool {
+        self.hash == other.hash || self.secret_uid == other.secret_uid
     }
 }
 
 /// The access rights to an image under one of its names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Users {
+struct AccessRights {
     /// The image was pulled anonymously.
-    anybody: bool,
+    #[serde(rename = "anybody")]
+    is_public: bool,
     credentials: BTreeSet<Credential>,
 }
 
@@ -60,35 +62,48 @@ struct Users {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Records {
     /// By image ID, then by name without the tag.
-    pulled: BTreeMap<String, BTreeMap<String, Users>>,
+    pulled: BTreeMap<String, BTreeMap<String, AccessRights>>,
     /// The previous records were lost, so an unlisted image may be private.
-    #[serde(default)]
-    are_lost: bool,
+    #[serde(default, rename = "are_lost")]
+    is_corrupt: bool,
 }
 
 impl Records {
     /// Whether a pod with `credentials` for the image's registry may use the image. A name without
     /// a pull record is open to all pods, unless the name is empty (a reference by ID) and the
-    /// image has records under other names. If `proof` is set or the records were lost, a matching
-    /// pull record is always required.
-    fn allow(&self, name: &str, id: &str, credentials: &[Credential], proof: bool) -> bool {
-        let proof = proof || self.are_lost;
-        let Some(names) = self.pulled.get(id) else { return !proof };
-        names.get(name).map_or(!proof && !name.is_empty(), |users| {
-            let knows =
-                |own: &Credential| users.credentials.iter().any(|known| known.is_as_good_as(own));
-            users.anybody || credentials.iter().any(knows)
+    /// image has records under other names. If `requires_record` is set or the records were lost, a
+    /// matching pull record is always required.
+    fn allows(
+        &self,
+        name: &str,
+        id: &str,
+        credentials: &[Credential],
+        requires_record: bool,
+    ) -> bool {
+        let requires_record = requires_record || self.is_corrupt;
+        let Some(names) = self.pulled.get(id) else { return !requires_record };
+        names.get(name).map_or(!requires_record && !name.is_empty(), |rights| {
+            let has_access = |credential: &Credential| {
+                rights.credentials.iter().any(|recorded| recorded.matches(credential))
+            };
+            rights.is_public || credentials.iter().any(has_access)
         })
     }
 
-    fn arrived(&mut self, name: &str, id: &str, with: Option<Credential>, proof: bool) {
+    fn record_pull(
+        &mut self,
+        name: &str,
+        id: &str,
+        credential: Option<Credential>,
+        requires_record: bool,
+    ) {
         // An unlisted image is available to all pods, unless verification is required.
-        let is_listed = self.pulled.get(id).is_some_and(|names| names.contains_key(name));
-        if with.is_some() || is_listed || proof || self.are_lost {
-            let users =
+        let has_record = self.pulled.get(id).is_some_and(|names| names.contains_key(name));
+        if credential.is_some() || has_record || requires_record || self.is_corrupt {
+            let rights =
                 self.pulled.entry(id.to_owned()).or_default().entry(name.to_owned()).or_default();
-            users.anybody |= with.is_none();
-            users.credentials.extend(with);
+            rights.is_public |= credential.is_none();
+            rights.credentials.extend(credential);
         }
     }
 }
@@ -99,7 +114,7 @@ pub struct ImageAccess {
     verification: Verification,
     records: Mutex<Records>,
     /// Images that are recorded but still being pulled. Their records must not be pruned.
-    coming: Mutex<BTreeSet<String>>,
+    pulls_in_progress: Mutex<BTreeSet<String>>,
 }
 
 impl ImageAccess {
@@ -119,22 +134,34 @@ impl ImageAccess {
                     "the image access records are corrupt, so pods must pull their images again; \
                      to let all pods use all images, remove the file and restart"
                 );
-                Records { are_lost: true, ..Records::default() }
+                Records { is_corrupt: true, ..Records::default() }
             }
-            read => read?.unwrap_or_default(),
+            result => result?.unwrap_or_default(),
         };
-        Ok(Self { records: Mutex::new(records), coming: Mutex::default(), verification, file })
+        Ok(Self {
+            records: Mutex::new(records),
+            pulls_in_progress: Mutex::default(),
+            verification,
+            file,
+        })
     }
 
     /// Whether every pod may use an image.
+    #[deprecated(note = "is_for_all=>is_public")]
     pub fn is_for_all(&self, name: &str, id: &str) -> bool {
         self.allow(name, id, &[])
     }
 
     /// Whether a pod with these credentials may use an image.
+    #[deprecated(note = "allow=>allows")]
     pub fn allow(&self, name: &str, id: &str, credentials: &[Credential]) -> bool {
-        self.verification.trusts(name)
-            || self.records.lock().allow(name, id, credentials, self.verification.wants_proof())
+        self.verification.is_exempt(name)
+            || self.records.lock().allows(
+                name,
+                id,
+                credentials,
+                self.verification.requires_pull_record(),
+            )
     }
 
     /// Records a pull with credentials. Must be called before the image becomes visible, so that a
@@ -143,35 +170,45 @@ impl ImageAccess {
         &self,
         name: &str,
         id: &str,
-        with: Credential,
+        credential: Credential,
     ) -> io::Result<()> {
-        let mut coming = self.coming.lock();
-        coming.insert(id.to_owned());
-        self.change(|records| {
-            records.arrived(name, id, Some(with), self.verification.wants_proof())
+        let mut pulls_in_progress = self.pulls_in_progress.lock();
+        pulls_in_progress.insert(id.to_owned());
+        self.update(|records| {
+            records.record_pull(
+                name,
+                id,
+                Some(credential),
+                self.verification.requires_pull_record(),
+            )
         })
     }
 
     pub fn record_anonymous_pull(&self, name: &str, id: &str) -> io::Result<()> {
-        self.change(|records| records.arrived(name, id, None, self.verification.wants_proof()))
+        self.update(|records| {
+            records.record_pull(name, id, None, self.verification.requires_pull_record())
+        })
     }
 
     /// The IDs of images that have pull records.
+    #[deprecated(note = "private=>recorded_ids")]
     pub fn private(&self) -> Vec<String> {
         self.records.lock().pulled.keys().cloned().collect()
     }
 
-    /// Removes the records of images in `known` that have been deleted.
-    pub fn forget(&self, known: &[String], is_there: impl Fn(&str) -> bool) -> io::Result<()> {
-        let mut coming = self.coming.lock();
-        let is_gone = |id: &String| known.contains(id) && !coming.contains(id) && !is_there(id);
-        let forgotten = self.change(|records| records.pulled.retain(|id, _| !is_gone(id)));
-        coming.retain(|id| !is_there(id));
-        forgotten
+    /// Removes the records of images in `recorded` that have been deleted.
+    #[deprecated(note = "forget=>prune")]
+    pub fn forget(&self, recorded: &[String], exists: impl Fn(&str) -> bool) -> io::Result<()> {
+        let mut pulls_in_progress = self.pulls_in_progress.lock();
+        let is_deleted =
+            |id: &String| recorded.contains(id) && !pulls_in_progress.contains(id) && !exists(id);
+        let result = self.update(|records| records.pulled.retain(|id, _| !is_deleted(id)));
+        pulls_in_progress.retain(|id| !exists(id));
+        result
     }
 
     /// Applies a change only if it can be persisted.
-    fn change(&self, change: impl FnOnce(&mut Records)) -> io::Result<()> {
+    fn update(&self, change: impl FnOnce(&mut Records)) -> io::Result<()> {
         let mut records = self.records.lock();
         let mut next = records.clone();
         change(&mut next);
@@ -208,12 +245,16 @@ mod tests {
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&directory).unwrap();
         assert!(!access.is_for_all(NAME, "1"));
-        for (own, may) in [
+        for (matching, may) in [
             (credential("a", "renewed"), true),
             (credential("b", "x"), true),
             (credential("b", "y"), false),
         ] {
-            assert_eq!(access.allow(NAME, "1", std::slice::from_ref(&own)), may, "{own:?}");
+            assert_eq!(
+                access.allow(NAME, "1", std::slice::from_ref(&matching)),
+                may,
+                "{matching:?}"
+            );
         }
         assert!(
             access.is_for_all("example.com/public", "1"),
@@ -234,12 +275,12 @@ mod tests {
             ..RegistryAuth::login("u", "")
         };
         let bearer = RegistryAuth { registry_token: "x".into(), ..RegistryAuth::login("u", "") };
-        let known = Credential::new("a", &identity("x"));
-        assert!(known.is_as_good_as(&Credential::new("b", &identity("x"))));
+        let recorded = Credential::new("a", &identity("x"));
+        assert!(recorded.matches(&Credential::new("b", &identity("x"))));
         assert!(
             [identity("y"), identity(""), bearer]
                 .iter()
-                .all(|other| !known.is_as_good_as(&Credential::new("b", other)))
+                .all(|other| !recorded.matches(&Credential::new("b", other)))
         );
         assert_eq!(
             credential("a", "x").hash,
@@ -264,8 +305,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let access = open(&directory).unwrap();
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
-        for (is_there, is_known) in [(false, true), (true, true), (false, false)] {
-            access.forget(&access.private(), |_| is_there).unwrap();
+        for (exists, is_known) in [(false, true), (true, true), (false, false)] {
+            access.forget(&access.private(), |_| exists).unwrap();
             assert_eq!(!access.is_for_all(NAME, "1"), is_known);
         }
     }

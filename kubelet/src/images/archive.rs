@@ -65,25 +65,26 @@ pub enum Archive {
 
 impl Archive {
     /// Indexes an uncompressed tar file.
+    #[deprecated(note = "tar=>open_tar")]
     pub fn tar(path: &Path) -> io::Result<Self> {
         let file = File::open(path).map_err(at(path))?;
         let length = file.metadata().map_err(at(path))?.len();
         // Replace the tar crate's error messages, which contain raw header bytes.
-        let damaged = |error: io::Error| match error.raw_os_error() {
+        let map_corrupt = |error: io::Error| match error.raw_os_error() {
             Some(_) => at(path)(error),
             None => invalid("the tar archive is truncated or corrupt"),
         };
         let mut files = BTreeMap::<PathBuf, Member>::new();
         let mut links = BTreeMap::new();
-        for (number, entry) in
-            tar::Archive::new(file).entries_with_seek().map_err(damaged)?.enumerate()
+        for (index, entry) in
+            tar::Archive::new(file).entries_with_seek().map_err(map_corrupt)?.enumerate()
         {
-            if number >= ENTRIES_MAX {
+            if index >= ENTRIES_MAX {
                 return Err(invalid(format!(
                     "not an image archive: it has more than {ENTRIES_MAX} entries"
                 )));
             }
-            let entry = entry.map_err(damaged)?;
+            let entry = entry.map_err(map_corrupt)?;
             let name = tree::clean(&entry.path()?);
             let kind = entry.header().entry_type();
             let target = entry.link_name()?.unwrap_or_default().into_owned();
@@ -106,10 +107,10 @@ impl Archive {
                 links.insert(name, Path::new("/").join(target));
             }
         }
-        let first =
+        let top_directory =
             files.keys().next().and_then(|name| name.parent()?.iter().next()).map(PathBuf::from);
-        let prefix = first
-            .filter(|first| files.keys().all(|name| name.starts_with(first)))
+        let prefix = top_directory
+            .filter(|top_directory| files.keys().all(|name| name.starts_with(top_directory)))
             .unwrap_or_default();
         Ok(Self::Tar { files, links, prefix })
     }
@@ -155,6 +156,7 @@ impl Archive {
 }
 
 /// The error for a file that an archive lacks.
+#[deprecated(note = "missing=>missing_file_error")]
 pub fn missing(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{name} is missing from the archive"))
 }

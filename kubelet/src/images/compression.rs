@@ -19,6 +19,7 @@ use super::{
 const XZ_MEMORY_KIB_MAX: u32 = 512 << 10;
 
 /// Reads the first tar block of a stream, or all of a shorter stream.
+#[deprecated(note = "head=>read_first_block")]
 pub fn head(source: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     source.take(BLOCK as u64).read_to_end(&mut head)?;
@@ -50,19 +51,19 @@ pub fn decompress<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn Read + '
     })
 }
 
-/// Unpacks a layer into an empty directory. `wanted` is the digest of the uncompressed stream.
+/// Unpacks a layer into an empty directory. `diff_id` is the digest of the uncompressed stream.
 ///
 /// # Errors
 /// Unpacking fails, or the digest does not match.
-pub fn unpack(packed: impl Read, wanted: &str, into: &Path) -> io::Result<Unpacked> {
+pub fn unpack(compressed: impl Read, diff_id: &str, target: &Path) -> io::Result<Unpacked> {
     let mut hasher = Sha256::new();
-    let mut source = observe(decompress(packed)?, |bytes| hasher.update(bytes));
-    let unpacked = layer::unpack(&mut source, into)?;
+    let mut source = observe(decompress(compressed)?, |bytes| hasher.update(bytes));
+    let unpacked = layer::unpack(&mut source, target)?;
     // The digest also covers any bytes after the tar end marker.
     io::copy(&mut source, &mut io::sink())?;
     drop(source);
     let digest = format!("sha256:{}", hex::encode(hasher.finalize()));
-    if digest == wanted {
+    if digest == diff_id {
         Ok(unpacked)
     } else {
         Err(invalid(format!("digest mismatch: the contents are {digest}")))

@@ -2,6 +2,7 @@
 //!
 //! <https://github.com/opencontainers/image-spec/blob/main/config.md>
 
+use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -70,27 +71,26 @@ pub fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
 /// configuration's digest covers the whole image.
 ///
 /// # Errors
-/// The configuration is invalid or does not list exactly `wanted` SHA-256 digests.
-pub fn layers(bytes: &[u8], wanted: usize) -> Result<Vec<String>, String> {
-    let value: Value = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
-    let listed: Vec<String> =
+/// The configuration is invalid or does not list exactly `expected_count` SHA-256 digests.
+pub fn diff_ids(bytes: &[u8], expected_count: usize) -> anyhow::Result<Vec<String>> {
+    let value: Value = serde_json::from_slice(bytes)?;
+    let digests: Vec<String> =
         serde_json::from_value(field(field(&value, "rootfs"), "diff_ids").clone())
             .unwrap_or_default();
-    if listed.len() != wanted {
-        return Err(format!(
-            "it has {wanted} layers, and its configuration lists {}",
-            listed.len()
-        ));
-    }
+    ensure!(
+        digests.len() == expected_count,
+        "it has {expected_count} layers, and its configuration lists {}",
+        digests.len()
+    );
     let is_digest = |digest: &&String| {
         let digits = digest.strip_prefix("sha256:").unwrap_or_default();
         digits.len() == 64 && digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
     };
-    match listed.iter().find(|digest| !is_digest(digest)) {
-        Some(wrong) => {
-            Err(format!("its configuration lists a layer {wrong:?}, which is not a digest"))
+    match digests.iter().find(|digest| !is_digest(digest)) {
+        Some(invalid) => {
+            bail!("its configuration lists a layer {invalid:?}, which is not a digest")
         }
-        None => Ok(listed),
+        None => Ok(digests),
     }
 }
 
@@ -117,10 +117,11 @@ mod tests {
         let digest = format!("sha256:{}", "0a".repeat(32));
         let config =
             |digest: &str| format!(r#"{{"rootfs":{{"diff_ids":["{digest}"]}}}}"#).into_bytes();
-        assert_eq!(layers(&config(&digest), 1), Ok(vec![digest.clone()]));
-        assert!(layers(&config(&digest), 2).is_err() && layers(b"{}", 1).is_err());
-        for wrong in ["sha256:../../x", "", &digest.to_uppercase(), &format!("{digest}/../../x")] {
-            assert!(layers(&config(wrong), 1).is_err(), "{wrong}");
+        assert_eq!(diff_ids(&config(&digest), 1).ok(), Some(vec![digest.clone()]));
+        assert!(diff_ids(&config(&digest), 2).is_err() && diff_ids(b"{}", 1).is_err());
+        for invalid in ["sha256:../../x", "", &digest.to_uppercase(), &format!("{digest}/../../x")]
+        {
+            assert!(diff_ids(&config(invalid), 1).is_err(), "{invalid}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Image garbage collection: removes unused images when the disk fills up, least recently used
 //! first.
 //!
-//! [`choose`] (pure) selects the images to remove, given their usage timestamps and the number of
-//! bytes to free.
+//! [`select_for_removal`] (pure) selects the images to remove, given their usage timestamps and the
+//! number of bytes to free.
 //!
 //! <https://kubernetes.io/docs/concepts/architecture/garbage-collection/#container-image-garbage-collection>
 
@@ -23,14 +23,16 @@ use crate::{
 };
 
 /// Interval between disk usage checks.
-const PERIOD: Duration = Duration::from_secs(300);
+const GC_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Image garbage collection settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Disk usage percentage at which collection starts. 100 disables it.
+    #[deprecated(note = "high=>high_threshold_percent")]
     pub high: u8,
     /// Disk usage percentage at which collection stops.
+    #[deprecated(note = "low=>low_threshold_percent")]
     pub low: u8,
     /// Minimum age for removal. Newer images are kept, because their containers may be about to
     /// start.
@@ -41,15 +43,15 @@ pub struct Policy {
 
 /// When an image was first detected and last used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Known {
-    first: Timestamp,
+struct ImageUsage {
+    first_detected: Timestamp,
     last_used: Timestamp,
 }
 
 /// Tracks image usage and removes unused images.
 #[derive(Default)]
 pub struct Collector {
-    known: Mutex<BTreeMap<String, Known>>,
+    usage: Mutex<BTreeMap<String, ImageUsage>>,
 }
 
 impl Collector {
@@ -62,17 +64,23 @@ impl Collector {
         cancel: CancellationToken,
     ) {
         let policy = options.configuration.images;
-        let mut period = tokio::time::interval(PERIOD);
+        let mut interval = tokio::time::interval(GC_INTERVAL);
         loop {
             tokio::select! {
-                _ = period.tick() => {}
+                _ = interval.tick() => {}
                 () = cancel.cancelled() => return,
             }
-            let room = options.cgroups.node_stats().await.unwrap_or_default().file_system;
-            if let Some(bytes) = excess(policy, room.capacity_bytes, room.available_bytes) {
+            let file_system = options.cgroups.node_stats().await.unwrap_or_default().file_system;
+            if let Some(bytes) =
+                bytes_to_free(policy, file_system.capacity_bytes, file_system.available_bytes)
+            {
                 let freed = self.free(options, pods, bytes).await;
                 if freed < bytes {
-                    let message = failure_message(room.capacity_bytes, room.available_bytes, freed);
+                    let message = failure_message(
+                        file_system.capacity_bytes,
+                        file_system.available_bytes,
+                        freed,
+                    );
                     tracing::warn!(wanted = bytes, message);
                     recorder.event(
                         &node::reference(&options.node_name),
@@ -84,34 +92,41 @@ impl Collector {
             } else if policy.high < 100 || policy.age_max.is_some() {
                 let now = Timestamp::now();
                 let images = self.detect_images(options, pods, now).await;
-                let old = policy.age_max.map(|age| expired(&images, &self.known.lock(), age, now));
-                remove(options, pods, old.unwrap_or_default()).await;
+                let expired_images =
+                    policy.age_max.map(|age| expired(&images, &self.usage.lock(), age, now));
+                remove(options, pods, expired_images.unwrap_or_default()).await;
             }
         }
     }
 
     /// Removes unused images until `bytes` are freed. Returns the bytes actually freed.
+    #[deprecated(note = "free=>free_space")]
     pub async fn free(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
         let now = Timestamp::now();
         let images = self.detect_images(options, pods, now).await;
-        let chosen =
-            choose(&images, &self.known.lock(), options.configuration.images.age_min, bytes, now);
+        let chosen = select_for_removal(
+            &images,
+            &self.usage.lock(),
+            options.configuration.images.age_min,
+            bytes,
+            now,
+        );
         remove(options, pods, chosen).await
     }
 
     /// Lists the images and updates their usage timestamps.
     async fn detect_images(&self, options: &Options, pods: &Handle, now: Timestamp) -> Vec<Image> {
         let images = options.images.list_images().await.unwrap_or_default();
-        let mut used = used(options, pods).await.unwrap_or_default();
+        let mut used = images_in_use(options, pods).await.unwrap_or_default();
         used.extend(images.iter().filter(|image| image.pinned).map(|image| image.id.clone()));
-        note(&mut self.known.lock(), &images, &used, now);
+        record_usage(&mut self.usage.lock(), &images, &used, now);
         images
     }
 }
 
 /// IDs of the images that containers or active pods reference, or `None` if the runtime does not
 /// respond.
-async fn used(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
+async fn images_in_use(options: &Options, pods: &Handle) -> Option<BTreeSet<String>> {
     let containers = options.runtime.list_containers().await.ok()?;
     let mut names: BTreeSet<String> =
         containers.into_iter().map(|container| container.image).collect();
@@ -144,7 +159,8 @@ async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) ->
             .image_status(&id)
             .await
             .is_ok_and(|image| image.is_some_and(|image| !image.pinned));
-        if !is_unpinned || used(options, pods).await.is_none_or(|used| used.contains(&id)) {
+        if !is_unpinned || images_in_use(options, pods).await.is_none_or(|used| used.contains(&id))
+        {
             continue;
         }
         match options.images.remove_image(&id).await {
@@ -158,18 +174,18 @@ async fn remove(options: &Options, pods: &Handle, chosen: Vec<(String, u64)>) ->
     freed
 }
 
-fn note(
-    known: &mut BTreeMap<String, Known>,
+fn record_usage(
+    usage: &mut BTreeMap<String, ImageUsage>,
     images: &[Image],
     used: &BTreeSet<String>,
     now: Timestamp,
 ) {
-    known.retain(|id, _| images.iter().any(|image| image.id == *id));
+    usage.retain(|id, _| images.iter().any(|image| image.id == *id));
     for image in images {
         // Images that were never used are removed first.
-        let entry = known
+        let entry = usage
             .entry(image.id.clone())
-            .or_insert(Known { first: now, last_used: Timestamp::MIN });
+            .or_insert(ImageUsage { first_detected: now, last_used: Timestamp::MIN });
         if used.contains(&image.id) {
             entry.last_used = now;
         }
@@ -177,7 +193,7 @@ fn note(
 }
 
 /// Percentage of the disk that is in use.
-fn used_part(capacity: u64, available: u64) -> Option<u64> {
+fn used_percent(capacity: u64, available: u64) -> Option<u64> {
     Some(100 - available.min(capacity).saturating_mul(100).checked_div(capacity)?)
 }
 
@@ -197,54 +213,57 @@ fn failure_message(capacity: u64, available: u64, freed: u64) -> String {
         "Insufficient free disk space on the node's image filesystem ({}% of {size} used). Failed \
          to free sufficient space by deleting unused images (freed {freed} bytes). Investigate \
          disk usage, as it could be used by active images, logs, volumes, or other data.",
-        used_part(capacity, available).unwrap_or_default()
+        used_percent(capacity, available).unwrap_or_default()
     )
 }
 
 /// The bytes to free, or `None` if usage is below the high threshold.
-fn excess(policy: Policy, capacity: u64, available: u64) -> Option<u64> {
-    let used = used_part(capacity, available)?;
-    let wanted = capacity / 100 * u64::from(100 - policy.low.min(100));
-    (policy.high < 100 && used >= u64::from(policy.high)).then(|| wanted.saturating_sub(available))
+fn bytes_to_free(policy: Policy, capacity: u64, available: u64) -> Option<u64> {
+    let used = used_percent(capacity, available)?;
+    let target_available = capacity / 100 * u64::from(100 - policy.low.min(100));
+    (policy.high < 100 && used >= u64::from(policy.high))
+        .then(|| target_available.saturating_sub(available))
 }
 
 /// IDs and sizes of images unused for longer than `age`, counted from their last use or first
 /// detection.
 fn expired(
     images: &[Image],
-    known: &BTreeMap<String, Known>,
+    usage: &BTreeMap<String, ImageUsage>,
     age: Duration,
     now: Timestamp,
 ) -> Vec<(String, u64)> {
-    let unused = |known: &Known| {
-        Duration::try_from(now.duration_since(known.last_used.max(known.first))).unwrap_or_default()
+    let unused = |usage: &ImageUsage| {
+        Duration::try_from(now.duration_since(usage.last_used.max(usage.first_detected)))
+            .unwrap_or_default()
     };
-    let old =
-        images.iter().filter(|image| known.get(&image.id).is_some_and(|known| unused(known) > age));
-    old.map(|image| (image.id.clone(), image.size)).collect()
+    let expired =
+        images.iter().filter(|image| usage.get(&image.id).is_some_and(|usage| unused(usage) > age));
+    expired.map(|image| (image.id.clone(), image.size)).collect()
 }
 
 /// Images to remove, with their sizes.
-fn choose(
+fn select_for_removal(
     images: &[Image],
-    known: &BTreeMap<String, Known>,
+    usage: &BTreeMap<String, ImageUsage>,
     age_min: Duration,
     bytes: u64,
     now: Timestamp,
 ) -> Vec<(String, u64)> {
-    let age =
-        |known: &Known| Duration::try_from(now.duration_since(known.first)).unwrap_or_default();
-    let mut free: Vec<(&Known, &Image)> =
-        images.iter().filter_map(|image| Some((known.get(&image.id)?, image))).collect();
-    free.retain(|(known, _)| known.last_used < now && age(known) >= age_min);
-    free.sort_by_key(|(known, _)| (known.last_used, known.first));
+    let age = |usage: &ImageUsage| {
+        Duration::try_from(now.duration_since(usage.first_detected)).unwrap_or_default()
+    };
+    let mut candidates: Vec<(&ImageUsage, &Image)> =
+        images.iter().filter_map(|image| Some((usage.get(&image.id)?, image))).collect();
+    candidates.retain(|(usage, _)| usage.last_used < now && age(usage) >= age_min);
+    candidates.sort_by_key(|(usage, _)| (usage.last_used, usage.first_detected));
     let mut freed = 0;
-    let enough = free.into_iter().take_while(|(_, image)| {
-        let more = freed < bytes;
+    let selected = candidates.into_iter().take_while(|(_, image)| {
+        let needs_more = freed < bytes;
         freed += image.size;
-        more
+        needs_more
     });
-    enough.map(|(_, image)| (image.id.clone(), image.size)).collect()
+    selected.map(|(_, image)| (image.id.clone(), image.size)).collect()
 }
 
 #[cfg(test)]
@@ -258,10 +277,10 @@ mod tests {
     #[test]
     fn gc_frees_space_down_to_the_low_threshold() {
         let policy = Policy { high: 85, low: 80, age_min: Duration::ZERO, age_max: None };
-        assert_eq!(excess(policy, 1000, 160), None);
-        assert_eq!(excess(policy, 1000, 150), Some(50));
-        assert_eq!(excess(Policy { high: 100, ..policy }, 1000, 0), None);
-        assert_eq!(excess(policy, 0, 0), None);
+        assert_eq!(bytes_to_free(policy, 1000, 160), None);
+        assert_eq!(bytes_to_free(policy, 1000, 150), Some(50));
+        assert_eq!(bytes_to_free(Policy { high: 100, ..policy }, 1000, 0), None);
+        assert_eq!(bytes_to_free(policy, 0, 0), None);
         let message = failure_message(100 << 30, 5 << 30, 7);
         assert!(
             message.contains("(95% of 100.0 GiB used)") && message.contains("(freed 7 bytes)"),
@@ -274,20 +293,21 @@ mod tests {
     fn gc_removes_least_recently_used_images_and_keeps_used_and_new_ones() {
         let image = |id: &str| Image { id: id.to_owned(), size: 10, ..Image::default() };
         let images: Vec<_> = ["used", "long-ago", "lately", "never", "new"].map(image).into();
-        let mut known = BTreeMap::new();
+        let mut usage = BTreeMap::new();
         let used = |ids: &[&str]| ids.iter().map(|id| (*id).to_owned()).collect::<BTreeSet<_>>();
-        note(&mut known, &images[..4], &used(&["used", "long-ago"]), at(0));
-        note(&mut known, &images[..4], &used(&["used", "lately"]), at(100));
-        note(&mut known, &images, &used(&["used"]), at(200));
+        record_usage(&mut usage, &images[..4], &used(&["used", "long-ago"]), at(0));
+        record_usage(&mut usage, &images[..4], &used(&["used", "lately"]), at(100));
+        record_usage(&mut usage, &images, &used(&["used"]), at(200));
         let chosen = |bytes| {
-            let chosen = choose(&images, &known, Duration::from_secs(120), bytes, at(200));
+            let chosen =
+                select_for_removal(&images, &usage, Duration::from_secs(120), bytes, at(200));
             chosen.into_iter().map(|(id, _)| id).collect::<Vec<_>>()
         };
         assert_eq!(chosen(u64::MAX), ["never", "long-ago", "lately"]);
         assert_eq!(chosen(11), ["never", "long-ago"]);
         assert!(chosen(0).is_empty());
         let expired = |seconds| {
-            expired(&images, &known, Duration::from_secs(seconds), at(200))
+            expired(&images, &usage, Duration::from_secs(seconds), at(200))
                 .into_iter()
                 .map(|(id, _)| id)
         };
@@ -296,7 +316,7 @@ mod tests {
             ["long-ago", "never"],
             "age counts from the last use or the first detection"
         );
-        note(&mut known, &images[1..], &used(&[]), at(300));
-        assert!(!known.contains_key("used"), "a removed image is no longer tracked");
+        record_usage(&mut usage, &images[1..], &used(&[]), at(300));
+        assert!(!usage.contains_key("used"), "a removed image is no longer tracked");
     }
 }

@@ -56,6 +56,7 @@ pub enum Progress {
 
 /// The result of an import.
 #[derive(Debug, Default)]
+#[deprecated(note = "Imported=>ImportResult")]
 pub struct Imported {
     /// The images, with the names that this import gave them.
     pub images: Vec<ImageRecord>,
@@ -80,22 +81,22 @@ impl Import<'_> {
         let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
         let spool = first.staging().new_path();
         let (images, imported) = self.read(source, &spool)?;
-        let mut arrivals = Vec::new();
+        let mut ingests_by_store = Vec::new();
         for store in self.stores {
             let digests =
                 |image: &Image| image.layers.iter().map(|layer| layer.digest.clone()).collect();
-            let of_store: Vec<_> =
+            let ingests: Vec<_> =
                 images.iter().map(|image| Ingest::new(store, digests(image))).collect();
             self.unpack(
                 images
                     .iter()
-                    .zip(&of_store)
+                    .zip(&ingests)
                     .filter(|(image, _)| store.find_complete(&image.id).is_none()),
             )?;
-            arrivals.push(of_store);
+            ingests_by_store.push(ingests);
         }
-        in_parallel(arrivals.iter().collect(), self.stores.len(), |of_store| {
-            of_store
+        in_parallel(ingests_by_store.iter().collect(), self.stores.len(), |ingests| {
+            ingests
                 .iter()
                 .zip(&imported.images)
                 .try_for_each(|(ingest, record)| ingest.finish(record.clone()).map(drop))
@@ -108,8 +109,8 @@ impl Import<'_> {
     /// caller removes the directory.
     pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<Imported> {
         let (images, imported) = self.read(source, &directory.join("spool"))?;
-        for (number, (image, record)) in images.iter().zip(&imported.images).enumerate() {
-            let path = directory.join(format!("{number}.tar"));
+        for (index, (image, record)) in images.iter().zip(&imported.images).enumerate() {
+            let path = directory.join(format!("{index}.tar"));
             let mut archive = docker_archive::Writer::new(File::create(&path).map_err(at(&path))?);
             let members = image
                 .layers
@@ -145,7 +146,8 @@ impl Import<'_> {
     pub fn inspect(archive: &Path) -> io::Result<Vec<ImageRecord>> {
         let import = Import { stores: &[], tag: None, progress: &|_| {} };
         // The archive is uncompressed, so nothing is spooled.
-        Ok(import.read(Source::Path(archive), Path::new(""))?.1.images)
+        let (_, imported) = import.read(Source::Path(archive), Path::new(""))?;
+        Ok(imported.images)
     }
 
     /// Lists an archive's images and builds their records. A compressed or streamed archive is
@@ -154,7 +156,7 @@ impl Import<'_> {
         if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
             return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
         }
-        let mut images = merge_duplicates(layout::images(&self.open(source, spool)?)?);
+        let mut images = merge_duplicates(layout::find_images(&self.open(source, spool)?)?);
         if let Some(tag) = self.tag {
             let [image] = &mut images[..] else {
                 return Err(invalid(format!(
@@ -166,7 +168,7 @@ impl Import<'_> {
         }
         let mut imported = Imported::default();
         for image in &images {
-            imported.images.push(record(image, &mut imported.warnings)?);
+            imported.images.push(build_record(image, &mut imported.warnings)?);
         }
         Ok((images, imported))
     }
@@ -190,7 +192,7 @@ impl Import<'_> {
     }
 
     fn spool(&self, source: impl Read, total: Option<u64>, spool: &Path) -> io::Result<Archive> {
-        let unreadable = |error: io::Error| match error.raw_os_error() {
+        let map_corrupt = |error: io::Error| match error.raw_os_error() {
             Some(_) => error,
             None => invalid(format!("the compressed data is truncated or corrupt: {error}")),
         };
@@ -199,7 +201,7 @@ impl Import<'_> {
             done += bytes.len() as u64;
             (self.progress)(Progress::Reading { done, total });
         }))?;
-        let head = compression::head(&mut tar).map_err(unreadable)?;
+        let head = compression::head(&mut tar).map_err(map_corrupt)?;
         if head.is_empty() {
             return Err(invalid("not an image archive: it is empty"));
         }
@@ -212,7 +214,7 @@ impl Import<'_> {
         let mut buffer = vec![0; 1 << 17];
         let mut file = File::create(spool).map_err(at(spool))?;
         loop {
-            match tar.read(&mut buffer).map_err(unreadable)? {
+            match tar.read(&mut buffer).map_err(map_corrupt)? {
                 0 => return Archive::tar(spool),
                 read => file.write_all(&buffer[..read]).map_err(at(spool))?,
             }
@@ -241,12 +243,12 @@ impl Import<'_> {
         jobs.sort_by_key(|(_, _, member)| member.size);
         let done = AtomicU64::new(0);
         let total = jobs.iter().map(|(_, _, member)| member.size).sum();
-        let count = |bytes: &[u8]| {
+        let report_progress = |bytes: &[u8]| {
             let done = done.fetch_add(bytes.len() as u64, Ordering::Relaxed) + bytes.len() as u64;
             (self.progress)(Progress::Unpacking { done, total });
         };
         in_parallel(jobs, UNPACK_THREADS, |(ingest, digest, member)| {
-            ingest.unpack_stream(digest, compression::observe(member.open()?, &count))
+            ingest.unpack_stream(digest, compression::observe(member.open()?, &report_progress))
         })
     }
 }
@@ -275,11 +277,11 @@ fn in_parallel<T: Send>(
 fn merge_duplicates(images: Vec<Image>) -> Vec<Image> {
     let mut merged: Vec<Image> = Vec::new();
     for image in images {
-        match merged.iter_mut().find(|known| known.id == image.id) {
-            Some(known) => {
-                known.names.extend(image.names);
-                known.digests.extend(image.digests);
-                known.bare_tag = known.bare_tag.take().or(image.bare_tag);
+        match merged.iter_mut().find(|existing| existing.id == image.id) {
+            Some(existing) => {
+                existing.names.extend(image.names);
+                existing.digests.extend(image.digests);
+                existing.bare_tag = existing.bare_tag.take().or(image.bare_tag);
             }
             None => merged.push(image),
         }
@@ -287,7 +289,7 @@ fn merge_duplicates(images: Vec<Image>) -> Vec<Image> {
     merged
 }
 
-fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> {
+fn build_record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> {
     let mut record = ImageRecord {
         id: image.id.clone(),
         origin: super::Origin::Imported,
@@ -303,9 +305,9 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
             list.push(item);
         }
     };
-    for given in image.names.iter().chain(bare_tag) {
-        let Ok(reference) = name::parse(given) else {
-            warnings.push(format!("{given:?} is not a valid image name and is ignored"));
+    for image_name in image.names.iter().chain(bare_tag) {
+        let Ok(reference) = name::parse(image_name) else {
+            warnings.push(format!("{image_name:?} is not a valid image name and is ignored"));
             continue;
         };
         let repository = name::repository(&reference);
@@ -316,23 +318,24 @@ fn record(image: &Image, warnings: &mut Vec<String>) -> io::Result<ImageRecord> 
             add(&mut record.digests, format!("{repository}@{digest}"));
         }
     }
-    let shown = record.tags.first().or(record.digests.first()).unwrap_or(&record.id);
+    let display_name = record.tags.first().or(record.digests.first()).unwrap_or(&record.id);
     if record.digests.is_empty() {
-        warnings
-            .push(format!("image {shown} has no name; import it with --tag NAME to give it one"));
+        warnings.push(format!(
+            "image {display_name} has no name; import it with --tag NAME to give it one"
+        ));
     } else if let Some(tag) = bare_tag {
         warnings.push(format!(
-            "the archive names an image only {tag:?}, so it is {shown}; use --tag NAME to give it \
-             a full name"
+            "the archive names an image only {tag:?}, so it is {display_name}; use --tag NAME to \
+             give it a full name"
         ));
     }
     if !image.platform.is_native() {
         let platform = &image.platform;
         let native = Platform::native_architecture();
         warnings.push(format!(
-            "image {shown} is for the platform {platform}, but this machine's architecture is \
-             linux/{native}: its containers fail with \"exec format error\" unless an emulator is \
-             installed"
+            "image {display_name} is for the platform {platform}, but this machine's architecture \
+             is linux/{native}: its containers fail with \"exec format error\" unless an emulator \
+             is installed"
         ));
     }
     Ok(record)

@@ -54,24 +54,24 @@ impl Ingest {
     ///
     /// # Errors
     /// Unpacking fails, or the digest does not match.
-    pub fn unpack(&self, layer: &str, packed: &Path) -> io::Result<()> {
-        self.unpack_stream(layer, File::open(packed).map_err(at(packed))?)
+    pub fn unpack(&self, layer: &str, compressed: &Path) -> io::Result<()> {
+        self.unpack_stream(layer, File::open(compressed).map_err(at(compressed))?)
     }
 
     /// Like [`Self::unpack`], from a stream.
-    pub fn unpack_stream(&self, layer: &str, packed: impl Read) -> io::Result<()> {
+    pub fn unpack_stream(&self, layer: &str, compressed: impl Read) -> io::Result<()> {
         self.pool()?
-            .unpack(layer, packed)
+            .unpack(layer, compressed)
             .map_err(|error| io::Error::new(error.kind(), format!("layer {layer}: {error}")))
     }
 
     /// Records the image, once all its layers are unpacked. Fills in its size and layers.
     pub fn finish(&self, image: ImageRecord) -> io::Result<Arc<ImageRecord>> {
-        if let Some(known) = self.store.lock().and_then(|_alone| self.store.name(&image))? {
-            return Ok(known);
+        if let Some(existing) = self.store.lock().and_then(|_lock| self.store.add_names(&image))? {
+            return Ok(existing);
         }
         let pool = self.pool()?;
-        let places = layer_variant::resolve_layers(pool, &self.layers)?;
+        let layer_names = layer_variant::resolve_layers(pool, &self.layers)?;
         pool.sync()?;
         let distinct: BTreeSet<&String> = self.layers.iter().collect();
         let size = distinct
@@ -79,10 +79,12 @@ impl Ingest {
             .filter_map(|layer| Unpacked::of(&pool.layer(layer)))
             .map(|layer| layer.size)
             .sum();
-        let _alone = self.store.lock()?;
-        match self.store.name(&image)? {
-            Some(known) => Ok(known),
-            None => self.store.insert(ImageRecord { size, layers: highest(&places), ..image }),
+        let _lock = self.store.lock()?;
+        match self.store.add_names(&image)? {
+            Some(existing) => Ok(existing),
+            None => {
+                self.store.insert(ImageRecord { size, layers: keep_topmost(&layer_names), ..image })
+            }
         }
     }
 }
@@ -110,8 +112,8 @@ impl Drop for Ingest {
 
 /// Keeps only the topmost occurrence of each layer. It shadows the lower ones, and overlayfs
 /// rejects duplicates.
-fn highest(layers: &[String]) -> Vec<String> {
-    let is_last = |(number, layer): &(usize, &String)| !layers[number + 1..].contains(layer);
+fn keep_topmost(layers: &[String]) -> Vec<String> {
+    let is_last = |(index, layer): &(usize, &String)| !layers[index + 1..].contains(layer);
     layers.iter().enumerate().filter(is_last).map(|(_, layer)| layer.clone()).collect()
 }
 
@@ -142,23 +144,23 @@ mod tests {
         /// Creates a layer that contains `file`. Returns its digest and the path of its tar file.
         fn layer(&self, file: &str) -> (String, PathBuf) {
             let bytes = archive(&[(file, b"contents")]);
-            let packed = self.directory.path().join(file);
-            fs::write(&packed, &bytes).unwrap();
-            (digest(&bytes), packed)
+            let compressed = self.directory.path().join(file);
+            fs::write(&compressed, &bytes).unwrap();
+            (digest(&bytes), compressed)
         }
 
         fn image(&self, id: &str, layers: &[&(String, PathBuf)]) -> ImageRecord {
             let ingest =
                 Ingest::new(&self.store, layers.iter().map(|(layer, _)| layer.clone()).collect());
-            layers.iter().for_each(|(layer, packed)| ingest.unpack(layer, packed).unwrap());
+            layers.iter().for_each(|(layer, compressed)| ingest.unpack(layer, compressed).unwrap());
             ImageRecord::clone(&ingest.finish(record(id)).unwrap())
         }
 
         /// The number of entries in the layer and staging directories.
-        fn left(&self) -> usize {
+        fn remaining(&self) -> usize {
             let directories = [
                 self.directory.path().join("images/layers"),
-                self.store.staging().folder().to_owned(),
+                self.store.staging().directory().to_owned(),
             ];
             directories.iter().map(|directory| fs::read_dir(directory).unwrap().count()).sum()
         }
@@ -186,7 +188,7 @@ mod tests {
         let again = Ingest::new(&later, vec![second.0.clone()]);
         assert!(!again.has(&second.0));
         drop((ingest, again));
-        assert_eq!(node.left(), 0);
+        assert_eq!(node.remaining(), 0);
     }
 
     #[test]
@@ -197,11 +199,11 @@ mod tests {
         let shared = node.layer("shared");
         let new = node.layer("new");
         node.image("1", &[&shared, &old]);
-        let arrivals =
+        let ingests =
             ["2", "3"].map(|_| Ingest::new(&node.store, vec![shared.0.clone(), new.0.clone()]));
         node.store.remove("1").unwrap();
-        assert!(arrivals[0].has(&shared.0) && !arrivals[0].has(&old.0));
-        let [second, third] = arrivals;
+        assert!(ingests[0].has(&shared.0) && !ingests[0].has(&old.0));
+        let [second, third] = ingests;
         drop(third);
         second.unpack(&new.0, &new.1).unwrap();
         let image = second.finish(record("2")).unwrap();
@@ -212,7 +214,7 @@ mod tests {
         node.store.remove("2").unwrap();
         assert!(needs.has(&shared.0));
         drop(needs);
-        assert_eq!(node.left(), 0, "unreferenced layers are deleted");
+        assert_eq!(node.remaining(), 0, "unreferenced layers are deleted");
     }
 
     #[test]

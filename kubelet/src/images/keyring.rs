@@ -5,25 +5,28 @@
 //!
 //! <https://kubernetes.io/docs/concepts/containers/images/#config-json>
 
-/// Docker Hub's name in client configuration files, and its name in image references.
-const DOCKER: (&str, &str) = ("index.docker.io", "docker.io");
+/// Docker Hub's name in client configuration files.
+const DOCKER_HUB_INDEX: &str = "index.docker.io";
+/// Docker Hub's name in image references.
+const DOCKER_HUB: &str = "docker.io";
 
-/// Whether `repository`, a full image name without a tag, matches the pattern `place`. Wildcards
+/// Whether `repository`, a full image name without a tag, matches `pattern`. Wildcards
 /// match within a host label, and the path matches as a prefix.
-pub fn matches_pattern(place: &str, repository: &str) -> bool {
-    let place = place.trim_start_matches("https://").trim_start_matches("http://");
-    let (host, path) = place.split_once('/').unwrap_or((place, ""));
+pub fn matches_pattern(pattern: &str, repository: &str) -> bool {
+    let pattern = pattern.trim_start_matches("https://").trim_start_matches("http://");
+    let (host, path) = pattern.split_once('/').unwrap_or((pattern, ""));
     // The registry API version is not part of the name.
     let path = ["v1/", "v2/"]
         .iter()
         .find_map(|version| path.strip_prefix(version))
         .unwrap_or(path)
         .trim_start_matches('/');
-    let (own_host, own_path) = repository.split_once('/').unwrap_or((repository, ""));
-    own_path.starts_with(path) && is_host(if host == DOCKER.0 { DOCKER.1 } else { host }, own_host)
+    let (image_host, image_path) = repository.split_once('/').unwrap_or((repository, ""));
+    image_path.starts_with(path)
+        && host_matches(if host == DOCKER_HUB_INDEX { DOCKER_HUB } else { host }, image_host)
 }
 
-fn is_host(pattern: &str, host: &str) -> bool {
+fn host_matches(pattern: &str, host: &str) -> bool {
     // An IPv6 address has no labels.
     if host.starts_with('[') {
         return pattern == host;
@@ -33,39 +36,41 @@ fn is_host(pattern: &str, host: &str) -> bool {
         host.split(':').next().unwrap_or_default().split('.').map(str::to_owned).collect::<Vec<_>>()
     };
     let patterns = labels(pattern);
-    let own = labels(host);
+    let host_labels = labels(host);
     port(pattern) == port(host)
-        && patterns.len() == own.len()
+        && patterns.len() == host_labels.len()
         && patterns
             .iter()
-            .zip(&own)
-            .all(|(pattern, own)| glob_matches(pattern.as_bytes(), own.as_bytes()))
+            .zip(&host_labels)
+            .all(|(pattern, label)| glob_matches(pattern.as_bytes(), label.as_bytes()))
 }
 
 /// Glob match: `*` matches any sequence and `?` one character. Patterns come from untrusted
 /// Secrets, so backtracking is limited to the last `*`.
 fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
-    let mut at = 0;
-    let mut read = 0;
+    let mut pattern_index = 0;
+    let mut text_index = 0;
     // The pattern and text positions at which to resume after the last `*`.
     let mut star: Option<(usize, usize)> = None;
-    while read < text.len() {
-        match (pattern.get(at).copied(), star) {
+    while text_index < text.len() {
+        match (pattern.get(pattern_index).copied(), star) {
             (Some(b'*'), _) => {
-                at += 1;
-                star = Some((at, read));
+                pattern_index += 1;
+                star = Some((pattern_index, text_index));
             }
-            (Some(byte), _) if byte == b'?' || byte == text[read] => {
-                (at, read) = (at + 1, read + 1)
+            (Some(byte), _) if byte == b'?' || byte == text[text_index] => {
+                pattern_index += 1;
+                text_index += 1;
             }
-            (_, Some((behind, end))) => {
-                (at, read) = (behind, end + 1);
-                star = Some((at, read));
+            (_, Some((after_star, end))) => {
+                pattern_index = after_star;
+                text_index = end + 1;
+                star = Some((pattern_index, text_index));
             }
             (_, None) => return false,
         }
     }
-    pattern[at..].iter().all(|byte| *byte == b'*')
+    pattern[pattern_index..].iter().all(|byte| *byte == b'*')
 }
 
 #[cfg(test)]
@@ -74,7 +79,7 @@ mod tests {
 
     #[test]
     fn patterns_match_by_host_glob_and_path_prefix() {
-        for (place, repository, wanted) in [
+        for (pattern, repository, expected) in [
             ("https://index.docker.io/v1/", "docker.io/library/nginx", true),
             ("quay.io", "quay.io/a/b", true),
             ("quay.io/a", "quay.io/a/b", true),
@@ -92,7 +97,7 @@ mod tests {
             ("[fd00::1]:5000", "[fd00::1]:5000/a", true),
             ("[fd00::1]:5000", "[fd00::2]:5000/a", false),
         ] {
-            assert_eq!(matches_pattern(place, repository), wanted, "{place} {repository}");
+            assert_eq!(matches_pattern(pattern, repository), expected, "{pattern} {repository}");
         }
     }
 
@@ -103,9 +108,9 @@ mod tests {
             matches_pattern(&format!("{stars}.io"), "quay.io/a")
                 && !matches_pattern(&format!("{stars}x.io"), "quay.io/a")
         );
-        let place = "*a".repeat(30);
+        let pattern = "*a".repeat(30);
         let host = "a".repeat(60);
-        assert!(!matches_pattern(&format!("{place}b.io"), &format!("{host}.io/a")));
-        assert!(matches_pattern(&format!("{place}b*.io"), &format!("{host}b.io/a")));
+        assert!(!matches_pattern(&format!("{pattern}b.io"), &format!("{host}.io/a")));
+        assert!(matches_pattern(&format!("{pattern}b*.io"), &format!("{host}b.io/a")));
     }
 }

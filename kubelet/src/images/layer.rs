@@ -36,10 +36,12 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 
 /// Metadata of an unpacked layer, stored in a file next to its directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[deprecated(note = "Unpacked=>LayerMetadata")]
 pub struct Unpacked {
     /// Total size of the layer's files, in bytes.
     pub size: u64,
     /// Implied directories: parent directories that have no tar entry of their own.
+    #[deprecated(note = "implied=>implied_directories")]
     pub implied: Vec<PathBuf>,
     /// Hard links whose target is not in this layer, as path and target.
     pub links: Vec<(PathBuf, PathBuf)>,
@@ -47,11 +49,13 @@ pub struct Unpacked {
 
 impl Unpacked {
     /// The metadata file of a layer directory.
+    #[deprecated(note = "file=>path")]
     pub fn file(layer: &Path) -> PathBuf {
         layer.with_extension("size")
     }
 
     /// Reads the metadata. Returns `None` if the layer does not exist.
+    #[deprecated(note = "of=>read")]
     pub fn of(layer: &Path) -> Option<Self> {
         if !layer.is_dir() {
             return None;
@@ -327,6 +331,7 @@ impl Writer {
 }
 
 /// Reads an entry's owner, mode, xattrs and mtime. Blank numeric fields count as zero, as in Go.
+#[deprecated(note = "attributes=>read_attributes")]
 fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes> {
     let id = |key: &str, field: io::Result<u64>| {
         let id = records.number(key).or(field.ok()).unwrap_or(0);
@@ -342,15 +347,15 @@ fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes>
 }
 
 /// Joins `path` to `target`. Fails if any component is `..` or a symbolic link.
-pub fn inside(target: &Path, path: &Path) -> io::Result<PathBuf> {
-    let mut whole = target.to_owned();
+pub fn join_within(target: &Path, path: &Path) -> io::Result<PathBuf> {
+    let mut joined = target.to_owned();
     for name in path.iter().filter(|name| *name != "/" && *name != ".") {
-        whole.push(name);
-        if name == ".." || whole.is_symlink() {
+        joined.push(name);
+        if name == ".." || joined.is_symlink() {
             return Err(invalid(format!("{} is outside of the layer", path.display())));
         }
     }
-    Ok(whole)
+    Ok(joined)
 }
 
 #[cfg(test)]
@@ -397,9 +402,9 @@ mod tests {
             unpacked,
             Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() }
         );
-        let place = directory.path().join("etc");
-        unpacked.write(&Unpacked::file(&place)).unwrap();
-        assert_eq!(Unpacked::of(&place), Some(unpacked));
+        let path_in_layer = directory.path().join("etc");
+        unpacked.write(&Unpacked::file(&path_in_layer)).unwrap();
+        assert_eq!(Unpacked::of(&path_in_layer), Some(unpacked));
         assert_eq!(fs::read_to_string(directory.path().join("etc/passwd")).unwrap(), "root");
     }
 

@@ -52,7 +52,11 @@ pub struct Layer {
 }
 
 /// An operating system, architecture and variant; each is empty if unspecified.
-pub struct Platform([String; 3]);
+pub struct Platform {
+    os: String,
+    architecture: String,
+    variant: String,
+}
 
 impl Platform {
     /// The architecture of this machine, as Go names it.
@@ -62,7 +66,7 @@ impl Platform {
 
     /// Whether this machine can run the platform without emulation.
     pub fn is_native(&self) -> bool {
-        let [os, architecture, _] = &self.0;
+        let Self { os, architecture, .. } = self;
         matches!(os.as_str(), "" | "linux")
             && ["", Self::native_architecture()].contains(&go_architecture(architecture))
     }
@@ -70,13 +74,14 @@ impl Platform {
     /// Sort key for platform selection; lower is better. The baseline variant is preferred because
     /// it runs on every CPU of the architecture.
     fn rank(&self) -> (bool, bool, bool) {
-        (!self.is_native(), self.0[0] != "linux", !matches!(self.0[2].as_str(), "" | "v1" | "v8"))
+        (!self.is_native(), self.os != "linux", !matches!(self.variant.as_str(), "" | "v1" | "v8"))
     }
 }
 
 impl std::fmt::Display for Platform {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str(self.0.join("/").trim_matches('/'))
+        let Self { os, architecture, variant } = self;
+        formatter.write_str(format!("{os}/{architecture}/{variant}").trim_matches('/'))
     }
 }
 
@@ -90,7 +95,7 @@ fn go_architecture(name: &str) -> &str {
 
 /// The images to import: for each name, the platform that suits this machine best. An image may
 /// occur once for each of its names.
-pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
+pub fn find_images(archive: &Archive) -> io::Result<Vec<Image>> {
     let document =
         |name: &str| archive.member(name).map(|_| parse(name, &archive.read(name)?)).transpose();
     let index = document("index.json")?;
@@ -98,17 +103,19 @@ pub fn images(archive: &Archive) -> io::Result<Vec<Image>> {
     if index.is_none() && manifest.is_none() {
         return Err(invalid(unknown_format(archive)));
     }
-    let mut reader = Reader { archive, visited: 0, absent: None };
-    let mut groups = index.as_ref().map_or(Ok(Vec::new()), |index| reader.layout(index))?;
+    let mut reader = Reader { archive, visited: 0, missing_blob_error: None };
+    let mut groups = index.as_ref().map_or(Ok(Vec::new()), |index| reader.read_oci_index(index))?;
     match &manifest {
         Some(Value::Array(entries)) => reader.add_docker_images(entries, &mut groups)?,
         Some(manifest) if index.is_none() => {
-            groups.push(reader.document(manifest, &[digest("", &archive.read("manifest.json")?)])?);
+            groups.push(
+                reader.read_document(manifest, &[digest("", &archive.read("manifest.json")?)])?,
+            );
         }
         _ => {}
     }
     let images = select(groups.into_iter().flatten().collect());
-    match reader.absent {
+    match reader.missing_blob_error {
         _ if !images.is_empty() => Ok(images),
         Some(error) => Err(error),
         None => Err(invalid("the archive contains no container image")),
@@ -158,31 +165,30 @@ struct Reader<'a> {
     visited: usize,
     /// The error for the first missing manifest or configuration. It is deferred because a
     /// single-platform export keeps the index that lists all platforms.
-    absent: Option<io::Error>,
+    missing_blob_error: Option<io::Error>,
 }
 
 impl Reader<'_> {
     /// Returns the candidate images, grouped by `index.json` entry.
-    fn layout(&mut self, index: &Value) -> io::Result<Vec<Vec<Image>>> {
+    fn read_oci_index(&mut self, index: &Value) -> io::Result<Vec<Vec<Image>>> {
         let mut groups = Vec::<Vec<Image>>::new();
         let mut incomplete = Vec::new();
         for entry in items(&index["manifests"]) {
-            let earlier = self.absent.take();
-            let group = self.descriptor(entry, &[])?;
+            let earlier = self.missing_blob_error.take();
+            let group = self.read_descriptor(entry, &[])?;
             if let (true, Some(error), Some(name)) =
-                (group.is_empty(), &self.absent, annotated_name(entry))
+                (group.is_empty(), &self.missing_blob_error, annotated_name(entry))
             {
                 incomplete
                     .push((name, io::Error::new(error.kind(), format!("image {name}: {error}"))));
             }
-            self.absent = earlier.or(self.absent.take());
+            self.missing_blob_error = earlier.or(self.missing_blob_error.take());
             groups.push(group);
         }
         let has = |name: &str| {
-            groups
-                .iter()
-                .flatten()
-                .any(|image| image.names.iter().chain(&image.bare_tag).any(|known| known == name))
+            groups.iter().flatten().any(|image| {
+                image.names.iter().chain(&image.bare_tag).any(|existing| existing == name)
+            })
         };
         match incomplete.into_iter().find(|(name, _)| !has(name)) {
             Some((_, error)) if self.archive.member("manifest.json").is_none() => Err(error),
@@ -190,7 +196,11 @@ impl Reader<'_> {
         }
     }
 
-    fn descriptor(&mut self, descriptor: &Value, parents: &[String]) -> io::Result<Vec<Image>> {
+    fn read_descriptor(
+        &mut self,
+        descriptor: &Value,
+        parents: &[String],
+    ) -> io::Result<Vec<Image>> {
         self.visited += 1;
         if self.visited > DESCRIPTORS_MAX || parents.len() > DEPTH_MAX {
             return Err(invalid("the archive's indexes are too large or nested too deeply"));
@@ -200,9 +210,10 @@ impl Reader<'_> {
         if is_attestation {
             return Ok(Vec::new());
         }
-        let Some(bytes) = self.blob(descriptor)? else { return Ok(Vec::new()) };
+        let Some(bytes) = self.read_blob(descriptor)? else { return Ok(Vec::new()) };
         let digests = [parents, &[text(&descriptor["digest"]).to_owned()]].concat();
-        let mut images = self.document(&parse(text(&descriptor["digest"]), &bytes)?, &digests)?;
+        let mut images =
+            self.read_document(&parse(text(&descriptor["digest"]), &bytes)?, &digests)?;
         if let Some(name) = annotated_name(descriptor) {
             let is_full = name.contains(['/', ':'])
                 || descriptor["annotations"]["io.containerd.image.name"] == name;
@@ -219,12 +230,13 @@ impl Reader<'_> {
 
     /// Returns the candidate images in an index or manifest. The last element of `digests` is the
     /// digest of `document`.
-    fn document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
+    fn read_document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
         if document["schemaVersion"] == 1 {
             return Err(invalid("Docker schema 1 manifests are not supported"));
         }
         if let Some(manifests) = document["manifests"].as_array() {
-            let nested = manifests.iter().map(|descriptor| self.descriptor(descriptor, digests));
+            let nested =
+                manifests.iter().map(|descriptor| self.read_descriptor(descriptor, digests));
             return Ok(nested.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().collect());
         }
         // Signatures, SBOMs and Helm charts have other media types.
@@ -240,9 +252,9 @@ impl Reader<'_> {
         if !is_image {
             return Ok(Vec::new());
         }
-        let Some(config) = self.blob(&document["config"])? else { return Ok(Vec::new()) };
+        let Some(config) = self.read_blob(&document["config"])? else { return Ok(Vec::new()) };
         let layers = items(&document["layers"]).map(|layer| self.blob_name(layer)).collect();
-        Ok(vec![Image { digests: digests.to_vec(), ..self.image(config, layers)? }])
+        Ok(vec![Image { digests: digests.to_vec(), ..self.build_image(config, layers)? }])
     }
 
     /// Adds the entries of a Docker `manifest.json`. For images that the OCI layout also describes,
@@ -257,23 +269,26 @@ impl Reader<'_> {
             };
             let mut image = Image {
                 names: strings("RepoTags"),
-                ..self.image(self.archive.read(config)?, strings("Layers"))?
+                ..self.build_image(self.archive.read(config)?, strings("Layers"))?
             };
-            let same: Vec<_> = groups
+            let matching_groups: Vec<_> = groups
                 .iter_mut()
-                .filter(|group| group.iter().any(|known| known.id == image.id))
+                .filter(|group| group.iter().any(|existing| existing.id == image.id))
                 .collect();
-            let is_readable = |known: &Image| {
-                known.id == image.id && known.layers.iter().all(|layer| layer.member.is_some())
+            let is_readable = |existing: &Image| {
+                existing.id == image.id
+                    && existing.layers.iter().all(|layer| layer.member.is_some())
             };
-            let is_described = same.iter().any(|group| group.iter().any(is_readable));
-            if let Some(group) = same.into_iter().next() {
+            let is_described = matching_groups.iter().any(|group| group.iter().any(is_readable));
+            if let Some(group) = matching_groups.into_iter().next() {
                 // The tags apply to every platform of the index.
-                group.iter_mut().for_each(|known| known.names.extend(image.names.iter().cloned()));
+                group
+                    .iter_mut()
+                    .for_each(|existing| existing.names.extend(image.names.iter().cloned()));
                 image.digests = group
                     .iter()
-                    .find(|known| known.id == image.id)
-                    .map_or(Vec::new(), |known| known.digests.clone());
+                    .find(|existing| existing.id == image.id)
+                    .map_or(Vec::new(), |existing| existing.digests.clone());
             }
             if !is_described {
                 groups.push(vec![image]);
@@ -282,19 +297,22 @@ impl Reader<'_> {
         Ok(())
     }
 
-    fn image(&self, config: Vec<u8>, layers: Vec<String>) -> io::Result<Image> {
+    fn build_image(&self, config: Vec<u8>, layers: Vec<String>) -> io::Result<Image> {
         let id = digest("", &config);
         let document = parse(&format!("the configuration {id}"), &config)?;
-        let digests = config::layers(&config, layers.len())
-            .map_err(|error| invalid(format!("image {id}: {error}")))?;
+        let digests = config::diff_ids(&config, layers.len())
+            .map_err(|error| invalid(format!("image {id}: {error:#}")))?;
         let layers = digests.into_iter().zip(layers).map(|(digest, name)| Layer {
             digest,
             member: self.archive.member(&name),
             name,
         });
-        let platform = Platform(
-            ["os", "architecture", "variant"].map(|key| text(field(&document, key)).to_lowercase()),
-        );
+        let lowercase = |key| text(field(&document, key)).to_lowercase();
+        let platform = Platform {
+            os: lowercase("os"),
+            architecture: lowercase("architecture"),
+            variant: lowercase("variant"),
+        };
         Ok(Image {
             id,
             config,
@@ -310,19 +328,19 @@ impl Reader<'_> {
     fn blob_name(&self, descriptor: &Value) -> String {
         let (algorithm, hex) = text(&descriptor["digest"]).split_once(':').unwrap_or_default();
         let in_directory = [hex.to_owned(), format!("{hex}.manifest.json")];
-        let found = in_directory.into_iter().find(|name| self.archive.member(name).is_some());
-        found.unwrap_or_else(|| format!("blobs/{algorithm}/{hex}"))
+        let existing = in_directory.into_iter().find(|name| self.archive.member(name).is_some());
+        existing.unwrap_or_else(|| format!("blobs/{algorithm}/{hex}"))
     }
 
     /// Reads a small blob and verifies its digest. Returns `None` if it is missing.
-    fn blob(&mut self, descriptor: &Value) -> io::Result<Option<Vec<u8>>> {
+    fn read_blob(&mut self, descriptor: &Value) -> io::Result<Option<Vec<u8>>> {
         let name = self.blob_name(descriptor);
         let expected = text(&descriptor["digest"]);
         match self.archive.read(&name) {
             Ok(bytes) if digest(expected, &bytes) == expected => Ok(Some(bytes)),
             Ok(_) => Err(invalid(format!("{name} does not match its digest"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.absent.get_or_insert(error);
+                self.missing_blob_error.get_or_insert(error);
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -335,9 +353,9 @@ fn annotated_name(descriptor: &Value) -> Option<&str> {
     names.into_iter().map(|key| text(&descriptor["annotations"][key])).find(|name| !name.is_empty())
 }
 
-/// The digest of `bytes` with the algorithm of `like`; SHA-256 by default.
-fn digest(like: &str, bytes: &[u8]) -> String {
-    let mut hasher = Hasher::like(like);
+/// The digest of `bytes` with the algorithm of `reference_digest`; SHA-256 by default.
+fn digest(reference_digest: &str, bytes: &[u8]) -> String {
+    let mut hasher = Hasher::like(reference_digest);
     hasher.update(bytes);
     hasher.finish()
 }

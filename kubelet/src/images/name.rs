@@ -13,9 +13,9 @@ pub fn parse(image: &str) -> Result<Reference, RuntimeError> {
              \"{image}\": {reason}"
         ))
     };
-    let lower_case =
+    let last_segment =
         image.split('@').next().unwrap_or_default().rsplit('/').next().unwrap_or_default();
-    let repository = lower_case.split(':').next().unwrap_or_default();
+    let repository = last_segment.split(':').next().unwrap_or_default();
     if repository.chars().any(|c| c.is_ascii_uppercase()) {
         return Err(invalid(format!(
             "invalid reference format: repository name ({repository}) must be lowercase"
@@ -50,6 +50,7 @@ pub fn repository(reference: &Reference) -> String {
 }
 
 /// The normalized name with its tag, or `None` if the reference has a digest.
+#[deprecated(note = "tagged=>tagged_name")]
 pub fn tagged(reference: &Reference) -> Option<String> {
     let tag = reference.tag()?;
     reference.digest().is_none().then(|| format!("{}:{tag}", repository(reference)))
@@ -70,8 +71,8 @@ mod tests {
             ("[::1]:5000/team/app", "[::1]:5000/team/app:latest"),
             ("registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"),
         ];
-        for (given, wanted) in cases {
-            assert_eq!(tagged(&parse(given).unwrap()).as_deref(), Some(wanted));
+        for (image, expected) in cases {
+            assert_eq!(tagged(&parse(image).unwrap()).as_deref(), Some(expected));
         }
     }
 

@@ -62,11 +62,11 @@ impl Records {
     /// Extended attributes, except `trusted.*` and `user.overlay.*`: those would let an image
     /// control overlayfs.
     pub fn xattrs(&self) -> Vec<(OsString, Vec<u8>)> {
-        let all = self
+        let xattrs = self
             .0
             .iter()
             .filter_map(|(key, value)| Some((key.strip_prefix(b"SCHILY.xattr.")?, value)));
-        let allowed = all.filter(|(name, _)| {
+        let allowed = xattrs.filter(|(name, _)| {
             !name.starts_with(b"trusted.") && !name.starts_with(b"user.overlay.")
         });
         allowed.map(|(name, value)| (OsStr::from_bytes(name).to_owned(), value.clone())).collect()

@@ -32,7 +32,7 @@ use super::{
 };
 
 /// Extension of lease files.
-const LEASE: &str = "lease";
+const LEASE_EXTENSION: &str = "lease";
 /// How long to wait for another process that makes no progress unpacking a layer, for example
 /// because its node is paused.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,7 +95,8 @@ impl Pool {
 
     /// Takes a lease on layers, which need not exist yet.
     pub fn lease(self: &Arc<Self>, layers: &[String]) -> io::Result<Lease> {
-        let file = self.staging.folder().join(format!("{}.{LEASE}", uuid::Uuid::new_v4()));
+        let file =
+            self.staging.directory().join(format!("{}.{LEASE_EXTENSION}", uuid::Uuid::new_v4()));
         let lease = Lease { pool: Arc::clone(self), file };
         let _lock = self.lock()?;
         fs::write(&lease.file, layers.join("\n")).map_err(at(&lease.file))?;
@@ -103,7 +104,7 @@ impl Pool {
     }
 
     /// Unpacks a leased layer, or waits for another thread or process that is already doing so.
-    pub fn unpack(&self, layer: &str, packed: impl Read) -> io::Result<()> {
+    pub fn unpack(&self, layer: &str, compressed: impl Read) -> io::Result<()> {
         let path = self.root.join("locks").join(file_name(layer));
         let lock = File::options()
             .read(true)
@@ -112,19 +113,19 @@ impl Pool {
             .truncate(false)
             .open(&path)
             .map_err(at(&path))?;
-        self.wait_for_turn(layer, &lock, STALL_TIMEOUT).map_err(at(&path))?;
+        self.wait_for_lock(layer, &lock, STALL_TIMEOUT).map_err(at(&path))?;
         if self.has(layer) {
             return Ok(());
         }
         let mut position = 0_u64;
-        let packed = compression::observe(packed, |bytes| {
+        let compressed = compression::observe(compressed, |bytes| {
             position += bytes.len() as u64;
             // Publish progress to waiting processes. If the write fails, a waiter times out and
             // unpacks the layer too, which is harmless.
             let _ = lock.write_at(&position.to_le_bytes(), 0);
         });
         let [directory, metadata] = [(); 2].map(|()| self.staging.new_path());
-        compression::unpack(packed, layer, &directory)?.write(&metadata)?;
+        compression::unpack(compressed, layer, &directory)?.write(&metadata)?;
         if self.has(layer) {
             return Ok(());
         }
@@ -135,15 +136,19 @@ impl Pool {
 
     /// Waits until the lock is acquired, the layer exists, or the progress counter that the lock
     /// holder writes to `lock` is unchanged for `stall_timeout`.
-    fn wait_for_turn(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
-        let mut last = [0; 8];
-        let mut since = Instant::now();
-        while !staging::try_lock(lock)? && !self.has(layer) && since.elapsed() < stall_timeout {
+    fn wait_for_lock(&self, layer: &str, lock: &File, stall_timeout: Duration) -> io::Result<()> {
+        let mut last_position = [0; 8];
+        let mut last_progress_at = Instant::now();
+        while !staging::try_lock(lock)?
+            && !self.has(layer)
+            && last_progress_at.elapsed() < stall_timeout
+        {
             std::thread::sleep(Duration::from_millis(rand::random_range(10..40)));
             let mut position = [0; 8];
             lock.read_at(&mut position, 0)?;
-            if position != last {
-                (last, since) = (position, Instant::now());
+            if position != last_position {
+                last_position = position;
+                last_progress_at = Instant::now();
             }
         }
         Ok(())
@@ -199,10 +204,9 @@ impl Pool {
                 garbage.push(self.staging.discard(&staging)?);
                 continue;
             }
-            for file in list(&staging)?
-                .iter()
-                .filter(|file| file.extension().is_some_and(|extension| extension == LEASE))
-            {
+            for file in list(&staging)?.iter().filter(|file| {
+                file.extension().is_some_and(|extension| extension == LEASE_EXTENSION)
+            }) {
                 read_names(file, &mut leased)?;
             }
         }
@@ -228,10 +232,10 @@ pub fn file_name(name: &str) -> String {
 /// The entries of a directory; none if it was removed.
 fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
-    let listed = fs::read_dir(directory).and_then(|mut entries| {
+    let result = fs::read_dir(directory).and_then(|mut entries| {
         entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))
     });
-    ignore_not_found(listed).map_err(at(directory))?;
+    ignore_not_found(result).map_err(at(directory))?;
     Ok(paths)
 }
 

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::{Context, anyhow, bail};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
@@ -28,13 +29,13 @@ pub use self::{
 };
 use self::{
     configuration::{CacheType, Provider},
-    service_account::AccountInfo,
+    service_account::ServiceAccountInfo,
 };
 use super::matches_pattern;
 use crate::{configuration::parse_duration, metrics, runtime::RegistryAuth};
 
 /// Timeout for running a provider.
-const DEADLINE: Duration = Duration::from_secs(60);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Response {
@@ -53,16 +54,37 @@ struct Login {
     password: String,
 }
 
-/// A cache entry: the expiry time, and credentials by image pattern.
-type CacheEntry = (Instant, BTreeMap<String, Login>);
+struct CacheEntry {
+    expires_at: Instant,
+    /// Credentials by image pattern.
+    logins: BTreeMap<String, Login>,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct CacheKey {
+    provider: String,
+    /// The repository or registry that the response covers; empty for all images.
+    scope: String,
+    /// [`ServiceAccountInfo::key`]; empty for node-level credentials.
+    service_account: String,
+}
+
+impl CacheKey {
+    fn new(provider: &str, scope: &str, account: Option<&ServiceAccountInfo>) -> Self {
+        Self {
+            provider: provider.to_owned(),
+            scope: scope.to_owned(),
+            service_account: account.map(|account| account.key.clone()).unwrap_or_default(),
+        }
+    }
+}
 
 /// The configured credential providers and their response cache.
 #[derive(Default)]
 pub struct Providers {
     directory: PathBuf,
-    all: Vec<Provider>,
-    /// Cached responses, keyed by provider name, image scope and ServiceAccount key.
-    known: Mutex<HashMap<[String; 3], CacheEntry>>,
+    providers: Vec<Provider>,
+    cache: Mutex<HashMap<CacheKey, CacheEntry>>,
 }
 
 impl Providers {
@@ -71,68 +93,73 @@ impl Providers {
     /// # Errors
     /// The configuration is invalid. All validation errors are reported together.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, Error> {
-        let all = configuration::read(text)?;
-        Ok(Self { directory: directory.to_owned(), all, known: Mutex::default() })
+        let providers = configuration::parse(text)?;
+        Ok(Self { directory: directory.to_owned(), providers, cache: Mutex::default() })
     }
 
-    fn fitting(&self, repository: &str) -> impl Iterator<Item = &Provider> {
-        self.all.iter().filter(move |provider| {
-            provider.match_images.iter().any(|place| matches_pattern(place, repository))
+    fn matching(&self, repository: &str) -> impl Iterator<Item = &Provider> {
+        self.providers.iter().filter(move |provider| {
+            provider.match_images.iter().any(|pattern| matches_pattern(pattern, repository))
         })
     }
 
     /// Node-level credentials for `repository`, a full image name without a tag. Failing providers
-    /// are skipped. `has_account` is whether the pulling pod has a ServiceAccount.
-    pub async fn credentials(&self, repository: &str, has_account: bool) -> Vec<RegistryAuth> {
-        let mut found = Vec::new();
+    /// are skipped. `has_service_account` is whether the pulling pod has a ServiceAccount.
+    #[deprecated(note = "credentials=>node_credentials")]
+    pub async fn credentials(
+        &self,
+        repository: &str,
+        has_service_account: bool,
+    ) -> Vec<RegistryAuth> {
+        let mut credentials = Vec::new();
         let applies = |provider: &&Provider| {
-            provider
-                .token_attributes
-                .as_ref()
-                .is_none_or(|attributes| !has_account && !attributes.require_service_account)
+            provider.token_attributes.as_ref().is_none_or(|attributes| {
+                !has_service_account && !attributes.require_service_account
+            })
         };
-        for provider in self.fitting(repository).filter(applies) {
-            found.extend(self.of(provider, repository, None).await);
+        for provider in self.matching(repository).filter(applies) {
+            credentials.extend(self.get_or_fetch(provider, repository, None).await);
         }
-        found
+        credentials
     }
 
     /// Credentials that providers issue for the pulling pod's ServiceAccount, each with the
     /// ServiceAccount's UID.
+    #[deprecated(note = "credentials_of=>service_account_credentials")]
     pub async fn credentials_of(
         &self,
         repository: &str,
-        owner: &dyn Owner,
+        source: &dyn Owner,
     ) -> Vec<(RegistryAuth, String)> {
-        let mut found = Vec::new();
+        let mut credentials = Vec::new();
         for (provider, attributes) in self
-            .fitting(repository)
+            .matching(repository)
             .filter_map(|provider| Some((provider, provider.token_attributes.as_ref()?)))
         {
-            match AccountInfo::of(owner, attributes).await {
+            match ServiceAccountInfo::fetch(source, attributes).await {
                 Ok(Some(account)) => {
-                    let logins = self.of(provider, repository, Some(&account)).await;
-                    found.extend(logins.into_iter().map(|auth| (auth, account.uid.clone())));
+                    let logins = self.get_or_fetch(provider, repository, Some(&account)).await;
+                    credentials.extend(logins.into_iter().map(|auth| (auth, account.uid.clone())));
                 }
                 Ok(None) => {}
                 Err(error) => {
                     tracing::warn!(
                         provider = provider.name,
                         image = repository,
-                        error,
+                        error = format!("{error:#}"),
                         "cannot get the pod's ServiceAccount"
                     );
                 }
             }
         }
-        found
+        credentials
     }
 
-    async fn of(
+    async fn get_or_fetch(
         &self,
         provider: &Provider,
         repository: &str,
-        account: Option<&AccountInfo>,
+        account: Option<&ServiceAccountInfo>,
     ) -> Vec<RegistryAuth> {
         let logins = match self.cached(&provider.name, repository, account) {
             Some(logins) => logins,
@@ -140,15 +167,15 @@ impl Providers {
                 tracing::warn!(
                     provider = provider.name,
                     image = repository,
-                    error,
+                    error = format!("{error:#}"),
                     "a credential provider failed"
                 );
                 BTreeMap::new()
             }),
         };
-        let fitting =
-            logins.into_iter().rev().filter(|(place, _)| matches_pattern(place, repository));
-        fitting
+        let matching =
+            logins.into_iter().rev().filter(|(pattern, _)| matches_pattern(pattern, repository));
+        matching
             .map(|(_, Login { username, password })| RegistryAuth::login(username, password))
             .collect()
     }
@@ -157,77 +184,76 @@ impl Providers {
         &self,
         provider: &str,
         repository: &str,
-        account: Option<&AccountInfo>,
+        account: Option<&ServiceAccountInfo>,
     ) -> Option<BTreeMap<String, Login>> {
-        let mut known = self.known.lock();
+        let mut cache = self.cache.lock();
         let now = Instant::now();
-        known.retain(|_, (until, _)| *until > now);
-        let images = [repository, registry(repository), ""];
-        images
+        cache.retain(|_, entry| entry.expires_at > now);
+        let scopes = [repository, registry(repository), ""];
+        scopes
             .iter()
-            .find_map(|images| known.get(&key(provider, images, account)))
-            .map(|(_, logins)| logins.clone())
+            .find_map(|scopes| cache.get(&CacheKey::new(provider, scopes, account)))
+            .map(|entry| entry.logins.clone())
     }
 
     async fn fetch(
         &self,
         provider: &Provider,
         repository: &str,
-        account: Option<&AccountInfo>,
-    ) -> Result<BTreeMap<String, Login>, String> {
-        let began = Instant::now();
-        let output = tokio::time::timeout(DEADLINE, self.run(provider, repository, account)).await;
-        let output = output
-            .unwrap_or_else(|_| Err("the provider did not respond within a minute".to_owned()));
-        metrics::credential_provider_call(&provider.name, output.is_err(), began.elapsed());
+        account: Option<&ServiceAccountInfo>,
+    ) -> anyhow::Result<BTreeMap<String, Login>> {
+        let started_at = Instant::now();
+        let output =
+            tokio::time::timeout(EXEC_TIMEOUT, self.run(provider, repository, account)).await;
+        let output =
+            output.unwrap_or_else(|_| Err(anyhow!("the provider did not respond within a minute")));
+        metrics::credential_provider_call(&provider.name, output.is_err(), started_at.elapsed());
         // The output may contain a password, so keep it out of the error.
-        let answer: Response = serde_json::from_slice(&output?)
-            .map_err(|_| "the response is not a CredentialProviderResponse")?;
-        if answer.api_version != provider.api_version {
-            return Err(format!(
+        let response: Response = serde_json::from_slice(&output?)
+            .map_err(|_| anyhow!("the response is not a CredentialProviderResponse"))?;
+        if response.api_version != provider.api_version {
+            bail!(
                 "the response has apiVersion {}, expected {}",
-                answer.api_version, provider.api_version
-            ));
+                response.api_version,
+                provider.api_version
+            );
         }
-        let is_for_all = provider
+        let is_cached_across_tokens = provider
             .token_attributes
             .as_ref()
             .is_some_and(|attributes| attributes.cache_type != CacheType::Token);
-        if is_for_all
+        if is_cached_across_tokens
             && account.is_some_and(|account| {
-                answer.auth.values().any(|login| login.password == account.token)
+                response.auth.values().any(|login| login.password == account.token)
             })
         {
-            return Err(
-                "the response uses the ServiceAccount token as the password, so cacheType \
-                 must be Token"
-                    .to_owned(),
+            bail!(
+                "the response uses the ServiceAccount token as the password, so cacheType must be \
+                 Token"
             );
         }
-        let images = match answer.cache_key_type.as_str() {
+        let scope = match response.cache_key_type.as_str() {
             "Image" => repository,
             "Registry" => registry(repository),
             "Global" => "",
-            other => {
-                return Err(format!("cacheKeyType {other:?} is not Image, Registry or Global"));
-            }
+            other => bail!("cacheKeyType {other:?} is not Image, Registry or Global"),
         };
-        let lasts = answer.cache_duration.as_deref().unwrap_or(&provider.default_cache_duration);
-        if let Some(lasts) = parse_duration(lasts).filter(|lasts| !lasts.is_zero()) {
-            self.known.lock().insert(
-                key(&provider.name, images, account),
-                (Instant::now() + lasts, answer.auth.clone()),
+        let ttl = response.cache_duration.as_deref().unwrap_or(&provider.default_cache_duration);
+        if let Some(ttl) = parse_duration(ttl).filter(|ttl| !ttl.is_zero()) {
+            self.cache.lock().insert(
+                CacheKey::new(&provider.name, scope, account),
+                CacheEntry { expires_at: Instant::now() + ttl, logins: response.auth.clone() },
             );
         }
-        Ok(answer.auth)
+        Ok(response.auth)
     }
 
     async fn run(
         &self,
         provider: &Provider,
         repository: &str,
-        account: Option<&AccountInfo>,
-    ) -> Result<Vec<u8>, String> {
+        account: Option<&ServiceAccountInfo>,
+    ) -> anyhow::Result<Vec<u8>> {
         let mut request = json!({
             "kind": "CredentialProviderRequest",
             "apiVersion": provider.api_version,
@@ -249,30 +275,17 @@ impl Providers {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .kill_on_drop(true);
-        let mut child =
-            command.spawn().map_err(|error| format!("cannot start the provider: {error}"))?;
+        let mut child = command.spawn().context("cannot start the provider")?;
         if let Some(mut input) = child.stdin.take() {
             // A provider that does not read stdin may still respond.
             let _ = input.write_all(request.to_string().as_bytes()).await;
         }
-        let output = child.wait_with_output().await.map_err(|error| error.to_string())?;
+        let output = child.wait_with_output().await?;
         if !output.status.success() {
-            return Err(format!(
-                "{}: {}",
-                output.status,
-                String::from_utf8_lossy(&output.stderr).trim()
-            ));
+            bail!("{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
         }
         Ok(output.stdout)
     }
-}
-
-fn key(provider: &str, images: &str, account: Option<&AccountInfo>) -> [String; 3] {
-    [
-        provider.to_owned(),
-        images.to_owned(),
-        account.map(|account| account.key.clone()).unwrap_or_default(),
-    ]
 }
 
 fn registry(repository: &str) -> &str {
@@ -299,31 +312,31 @@ providers:
 ";
 
     /// Creates a provider script that logs its requests.
-    fn program() -> tempfile::TempDir {
+    fn provider_script() -> tempfile::TempDir {
         let directory = tempfile::tempdir().unwrap();
-        let program = directory.path().join("cloud");
+        let provider_script = directory.path().join("cloud");
         let script = r#"#!/bin/sh
 read -r question
 echo "$question" >> "$0.asked"
 echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.kubelet.k8s.io/v1", "cacheKeyType": "Registry",
   "cacheDuration": "1h", "auth": {"*.example.com": {"username": "'"$WHO"'", "password": "'"$1"'"}, "other.org": {"username": "no"}}}'
 "#;
-        fs::write(&program, script).unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        fs::write(&provider_script, script).unwrap();
+        fs::set_permissions(&provider_script, fs::Permissions::from_mode(0o755)).unwrap();
         directory
     }
 
-    fn asked(directory: &tempfile::TempDir) -> Vec<serde_json::Value> {
+    fn logged_requests(directory: &tempfile::TempDir) -> Vec<serde_json::Value> {
         let requests = fs::read_to_string(directory.path().join("cloud.asked")).unwrap_or_default();
         requests.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
     /// A mock ServiceAccount: its UID and annotations.
-    struct Builder(&'static str, &'static [(&'static str, &'static str)]);
+    struct MockServiceAccount(&'static str, &'static [(&'static str, &'static str)]);
 
     #[async_trait::async_trait]
-    impl Owner for Builder {
-        async fn account(&self) -> Result<Account, String> {
+    impl Owner for MockServiceAccount {
+        async fn service_account(&self) -> anyhow::Result<Account> {
             let annotations = self
                 .1
                 .iter()
@@ -332,14 +345,14 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
             Ok(Account { name: "ns/builder".into(), uid: self.0.into(), annotations })
         }
 
-        async fn token(&self, audience: &str) -> Result<String, String> {
+        async fn token(&self, audience: &str) -> anyhow::Result<String> {
             Ok(format!("token of {} for {audience}", self.0))
         }
     }
 
     #[tokio::test]
     async fn provider_with_token_attributes_receives_the_service_account() {
-        let directory = program();
+        let directory = provider_script();
         let attributes = "
   tokenAttributes: {serviceAccountTokenAudience: registry, cacheType: ServiceAccount, requireServiceAccount: true,
     requiredServiceAccountAnnotationKeys: [example.com/role]}
@@ -352,15 +365,16 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
             "a ServiceAccount provider returns no node-level credentials"
         );
         assert!(
-            providers.credentials_of(image, &Builder("1", &[])).await.is_empty(),
+            providers.credentials_of(image, &MockServiceAccount("1", &[])).await.is_empty(),
             "the ServiceAccount lacks the required annotation"
         );
         let annotated: &[_] = &[("example.com/role", "reader"), ("other", "secret")];
         for uid in ["1", "1", "2"] {
-            let found = providers.credentials_of(image, &Builder(uid, annotated)).await;
-            assert_eq!((found.len(), found[0].1.as_str()), (1, uid));
+            let credentials =
+                providers.credentials_of(image, &MockServiceAccount(uid, annotated)).await;
+            assert_eq!((credentials.len(), credentials[0].1.as_str()), (1, uid));
         }
-        let requests = asked(&directory);
+        let requests = logged_requests(&directory);
         assert_eq!(requests.len(), 2, "the provider runs once per ServiceAccount");
         assert_eq!(requests[0]["serviceAccountToken"], "token of 1 for registry");
         assert_eq!(requests[0]["serviceAccountAnnotations"], json!({"example.com/role": "reader"}));
@@ -368,16 +382,18 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
 
     #[tokio::test]
     async fn provider_response_is_cached_per_registry() {
-        let directory = program();
+        let directory = provider_script();
         let providers = Providers::parse(CONFIGURATION, directory.path()).unwrap();
         for image in ["r.example.com/a", "r.example.com/b"] {
-            let found = providers.credentials(image, true).await;
-            let found: Vec<_> =
-                found.iter().map(|auth| (auth.username.as_str(), auth.password.as_str())).collect();
-            assert_eq!(found, [("node", "get")], "{image}");
+            let credentials = providers.credentials(image, true).await;
+            let credentials: Vec<_> = credentials
+                .iter()
+                .map(|auth| (auth.username.as_str(), auth.password.as_str()))
+                .collect();
+            assert_eq!(credentials, [("node", "get")], "{image}");
         }
         assert!(providers.credentials("docker.io/library/nginx", true).await.is_empty());
-        let requests = asked(&directory);
+        let requests = logged_requests(&directory);
         assert_eq!(requests.len(), 1, "the response is cached for the whole registry");
         assert_eq!(requests[0]["image"], "r.example.com/a");
     }

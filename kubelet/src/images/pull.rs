@@ -28,6 +28,7 @@ use crate::{
 };
 
 /// Default number of concurrent image pulls, matching the kubelet's default `registryPullQPS`.
+#[deprecated(note = "PULLS_AT_ONCE=>DEFAULT_PARALLEL_PULLS")]
 pub const PULLS_AT_ONCE: usize = 5;
 /// Maximum number of concurrent downloads per pull; containerd's default
 /// `max_concurrent_downloads`.
@@ -47,6 +48,7 @@ enum PullError {
 
 /// Called with an image's ID before the image becomes visible in the store. An error cancels the
 /// pull.
+#[deprecated(note = "Found=>BeforeCommit")]
 pub type Found<'a> = dyn Fn(&str) -> io::Result<()> + Sync + 'a;
 
 /// Pulls images into a store.
@@ -54,8 +56,10 @@ pub struct Puller {
     store: Arc<ImageStore>,
     registries: Registries,
     proxies: Arc<Proxies>,
+    #[deprecated(note = "pulls=>pull_permits")]
     pulls: Semaphore,
-    references: KeyLocks,
+    reference_locks: KeyLocks,
+    #[deprecated(note = "layers=>layer_locks")]
     layers: KeyLocks,
 }
 
@@ -64,6 +68,7 @@ struct Pull<'a> {
     reference: &'a Reference,
     sources: Sources<'a>,
     ingest: Arc<Ingest>,
+    #[deprecated(note = "downloads=>download_permits")]
     downloads: Semaphore,
 }
 
@@ -83,7 +88,7 @@ impl Puller {
             registries,
             proxies: Arc::new(Proxies::new(proxy.as_deref(), |name| std::env::var(name).ok())),
             pulls: Semaphore::new(pulls_max.min(Semaphore::MAX_PERMITS)),
-            references: KeyLocks::default(),
+            reference_locks: KeyLocks::default(),
             layers: KeyLocks::default(),
         }
     }
@@ -94,14 +99,16 @@ impl Puller {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-        found: &Found<'_>,
+        before_commit: &Found<'_>,
     ) -> Result<Arc<ImageRecord>, RuntimeError> {
         let reference = name::parse(image)?;
-        let whole = reference.whole();
-        let _exclusive = self.references.lock(&whole).await;
-        let pulled = Box::pin(self.pull_reference(&reference, auth, found)).await;
+        let full_name = reference.whole();
+        let _exclusive = self.reference_locks.lock(&full_name).await;
+        let pulled = Box::pin(self.pull_reference(&reference, auth, before_commit)).await;
         pulled.map_err(|error| {
-            RuntimeError::ImagePull(format!("failed to pull and unpack image \"{whole}\": {error}"))
+            RuntimeError::ImagePull(format!(
+                "failed to pull and unpack image \"{full_name}\": {error}"
+            ))
         })
     }
 
@@ -109,7 +116,7 @@ impl Puller {
         &self,
         reference: &Reference,
         auth: Option<&RegistryAuth>,
-        found: &Found<'_>,
+        before_commit: &Found<'_>,
     ) -> Result<Arc<ImageRecord>, PullError> {
         let _permit = self.pulls.acquire().await.map_err(io::Error::other)?;
         let mut sources = Sources::new(reference, auth, &self.registries, &self.proxies);
@@ -120,11 +127,11 @@ impl Puller {
         let manifest = match sources.resolve(reference, stored.as_ref()).await? {
             Resolved::Manifest(manifest) => manifest,
             Resolved::Unchanged(image) => {
-                found(&image.id)?;
+                before_commit(&image.id)?;
                 return Ok(image);
             }
         };
-        let (image, layers) = describe(reference, &manifest, &sources).await?;
+        let (image, layers) = fetch_config(reference, &manifest, &sources).await?;
         let ingest = Arc::new(Ingest::new(&self.store, layers.clone()));
         let pull = Pull { reference, sources, ingest, downloads: Semaphore::new(DOWNLOADS_MAX) };
         if self.store.find_complete(&image.id).is_none() {
@@ -139,7 +146,7 @@ impl Puller {
                 .await?;
         }
         // From here on the image is stored even if the caller cancels the pull.
-        found(&image.id)?;
+        before_commit(&image.id)?;
         let ingest = pull.ingest;
         Ok(tokio::task::spawn_blocking(move || ingest.finish(image))
             .await
@@ -184,7 +191,7 @@ impl Puller {
 
 /// Fetches an image's configuration. Returns its record, and the digests of its uncompressed
 /// layers.
-async fn describe(
+async fn fetch_config(
     reference: &Reference,
     manifest: &Manifest,
     sources: &Sources<'_>,
@@ -195,7 +202,8 @@ async fn describe(
         )));
     }
     let config = sources.download(&manifest.config, || Ok(Vec::new())).await?;
-    let layers = config::layers(&config, manifest.layers.len()).map_err(PullError::Failed)?;
+    let layers = config::diff_ids(&config, manifest.layers.len())
+        .map_err(|error| PullError::Failed(format!("{error:#}")))?;
     let repository = name::repository(reference);
     let image = ImageRecord {
         id: manifest.config.digest.clone(),

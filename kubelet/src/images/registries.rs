@@ -111,7 +111,7 @@ impl Registries {
     /// Validates a configuration and loads its TLS files. Relative paths are resolved against
     /// `directory`.
     pub fn parse(text: &str, directory: &Path) -> Result<Self, RegistriesError> {
-        file::parse(&yaml::documents(text).map_err(RegistriesError::Syntax)?, directory)
+        file::parse(&yaml::parse_documents(text).map_err(RegistriesError::Syntax)?, directory)
     }
 
     /// Merges `other` into this configuration. On conflict, `other` replaces a registry's whole
@@ -119,8 +119,8 @@ impl Registries {
     pub fn merge(&mut self, other: Self) {
         self.mirrors.extend(other.mirrors);
         for (host, config) in other.configs {
-            let own = self.configs.remove(&host).unwrap_or_default();
-            self.configs.insert(host, config.or(own));
+            let existing = self.configs.remove(&host).unwrap_or_default();
+            self.configs.insert(host, config.or(existing));
         }
         self.warnings.extend(other.warnings);
     }
@@ -137,17 +137,18 @@ impl Registries {
             .into_iter()
             .chain([WILDCARD])
             .find_map(|name| self.mirrors.get(name));
-        let default = Address::of_registry(&registry);
+        let default = Address::default_for_registry(&registry);
         let mut endpoints: Vec<Endpoint> = Vec::new();
         for address in mirror.into_iter().flat_map(|mirror| &mirror.endpoints).chain(&default) {
-            let own = default.as_ref().filter(|default| default.is_same(address));
-            let rewrites =
-                mirror.filter(|_| own.is_none()).map_or(&[][..], |mirror| &mirror.rewrites);
+            let matching_default = default.as_ref().filter(|default| default.is_same(address));
+            let rewrites = mirror
+                .filter(|_| matching_default.is_none())
+                .map_or(&[][..], |mirror| &mirror.rewrites);
             let config = self
                 .host_config(&address.root)
                 .or_else(|| self.configs.get(WILDCARD).cloned())
                 .unwrap_or_default();
-            let alternate = own.unwrap_or(address).alternate.clone();
+            let alternate = matching_default.unwrap_or(address).alternate.clone();
             for root in address.roots() {
                 let endpoint = Endpoint {
                     root,

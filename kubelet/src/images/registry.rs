@@ -110,10 +110,10 @@ impl<'a> Registry<'a> {
             }
             Request { method: method.clone(), url, headers: headers.clone(), body: None }
         };
-        let result = self.follow(request(self.root())).await;
+        let result = self.send_following_redirects(request(self.root())).await;
         match (result, self.endpoint.alternate.as_ref().filter(|_| self.root.get().is_none())) {
             (Err(first), Some(alternate)) if first.may_be_wrong_scheme() => {
-                match self.follow(request(alternate)).await {
+                match self.send_following_redirects(request(alternate)).await {
                     Err(second) if second.may_be_wrong_scheme() => {
                         Err(RegistryError::Transport(format!("{first}; {second}")))
                     }
@@ -131,7 +131,10 @@ impl<'a> Registry<'a> {
     }
 
     /// Sends a request and follows redirects. Any final status other than 2xx is an error.
-    async fn follow(&self, mut request: Request) -> Result<Response, RegistryError> {
+    async fn send_following_redirects(
+        &self,
+        mut request: Request,
+    ) -> Result<Response, RegistryError> {
         for _ in 0..=REDIRECTS_MAX {
             let response = self.send_authorized(&request).await?;
             match redirect_target(&response) {
@@ -154,19 +157,20 @@ impl<'a> Registry<'a> {
         if may_be_hidden
             && sent.is_none()
             && self.endpoint.auth.is_some()
-            && self.is_own(&request.url)
+            && self.belongs_to_endpoint(&request.url)
         {
             return Ok(self.send_after_probe(request, &authorizer).await.unwrap_or(response));
         }
         for _ in 0..CHALLENGES_MAX {
             let Some(challenge) = Challenge::of(&response) else { break };
-            let Some(answer) = authorizer.answer(&self.transport, challenge, sent.as_ref()).await?
+            let Some(authorization) =
+                authorizer.answer(&self.transport, challenge, sent.as_ref()).await?
             else {
                 break;
             };
-            sent = Some(answer.header);
+            sent = Some(authorization.header);
             response = self.transport.send(&request.authorized(sent.clone())).await?;
-            if answer.is_fresh {
+            if authorization.is_fresh {
                 break;
             }
         }
@@ -184,13 +188,14 @@ impl<'a> Registry<'a> {
         let probe =
             Request::get(request.url.join(&format!("{}/", self.endpoint.root.path())).ok()?);
         let challenge = Challenge::of(&self.transport.send(&probe).await.ok()?)?;
-        let answer = authorizer.answer(&self.transport, challenge, None).await.ok()??;
-        let response = self.transport.send(&request.authorized(Some(answer.header))).await.ok()?;
+        let authorization = authorizer.answer(&self.transport, challenge, None).await.ok()??;
+        let response =
+            self.transport.send(&request.authorized(Some(authorization.header))).await.ok()?;
         (response.status() != StatusCode::UNAUTHORIZED).then_some(response)
     }
 
     /// Whether a URL belongs to the endpoint: it has the same origin, or is its upgrade to HTTPS.
-    fn is_own(&self, url: &Url) -> bool {
+    fn belongs_to_endpoint(&self, url: &Url) -> bool {
         [&self.endpoint.root].into_iter().chain(&self.endpoint.alternate).any(|root| {
             root.host() == url.host()
                 && root.port() == url.port()
@@ -203,8 +208,11 @@ impl<'a> Registry<'a> {
     fn authorizer(&self, url: &Url) -> Arc<Authorizer> {
         let create = || {
             let configured = || self.registries.host_config(url)?.auth;
-            let credentials =
-                if self.is_own(url) { self.endpoint.auth.clone() } else { configured() };
+            let credentials = if self.belongs_to_endpoint(url) {
+                self.endpoint.auth.clone()
+            } else {
+                configured()
+            };
             // For a root such as `/v2/project`, the registry sees the project as part of the
             // repository.
             let prefix = self

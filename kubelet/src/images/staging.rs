@@ -49,18 +49,18 @@ pub struct StagingDir {
 }
 
 impl StagingDir {
-    /// Creates a staging directory in `all`.
-    pub fn open(all: &Path) -> io::Result<Self> {
-        fs::create_dir_all(all).map_err(at(all))?;
+    /// Creates a staging directory in `parent`.
+    pub fn open(parent: &Path) -> io::Result<Self> {
+        fs::create_dir_all(parent).map_err(at(parent))?;
         // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned
         // before it is locked.
-        let _all = lock(all)?;
-        let directory = all.join(uuid::Uuid::new_v4().to_string());
+        let _parent_lock = lock(parent)?;
+        let directory = parent.join(uuid::Uuid::new_v4().to_string());
         fs::create_dir(&directory).map_err(at(&directory))?;
         Ok(Self { _lock: lock(&directory)?, directory })
     }
 
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.directory
     }
 
@@ -72,9 +72,9 @@ impl StagingDir {
     /// Moves a file or directory into the staging directory. It is deleted when the result is
     /// dropped.
     pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
-        let away = self.new_path();
-        ignore_not_found(fs::rename(path, &*away)).map_err(at(path))?;
-        Ok(away)
+        let discarded = self.new_path();
+        ignore_not_found(fs::rename(path, &*discarded)).map_err(at(path))?;
+        Ok(discarded)
     }
 }
 

@@ -22,12 +22,12 @@ use super::{
 };
 use crate::disk;
 
-/// Name of the file in the store's root that holds its [`Sharing`] settings.
-const SHARING: &str = "shared-layers.json";
+/// Name of the file in the store's root that holds its [`SharedPoolMembership`].
+const SHARING_FILE: &str = "shared-layers.json";
 
 /// A store's membership in a shared layer pool.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
-struct Sharing {
+struct SharedPoolMembership {
     /// The pool's directory.
     path: PathBuf,
     /// Name of the store's reference file in the pool.
@@ -94,17 +94,22 @@ pub struct ImageStore {
     root: PathBuf,
     /// The store's private layer pool in `root`. With sharing enabled, it holds only the layers
     /// added before sharing began.
-    own: Arc<Pool>,
-    /// The shared pool, and this store's name in it.
-    shared: OnceLock<(Arc<Pool>, String)>,
-    known: Mutex<Known>,
+    private_pool: Arc<Pool>,
+    shared: OnceLock<SharedPool>,
+    cache: Mutex<RecordCache>,
+}
+
+struct SharedPool {
+    pool: Arc<Pool>,
+    /// This store's name in the pool.
+    member: String,
 }
 
 #[derive(Default)]
-struct Known {
+struct RecordCache {
     images: BTreeMap<String, Arc<ImageRecord>>,
     /// Modification time of the records directory when it was last read.
-    as_of: Option<SystemTime>,
+    directory_mtime: Option<SystemTime>,
 }
 
 impl ImageStore {
@@ -112,9 +117,13 @@ impl ImageStore {
     pub fn open(root: &Path) -> io::Result<Self> {
         let images = root.join("images");
         fs::create_dir_all(&images).map_err(at(&images))?;
-        let own = Arc::new(Pool::open(root)?);
-        let store =
-            Self { root: root.to_owned(), own, shared: OnceLock::new(), known: Mutex::default() };
+        let private_pool = Arc::new(Pool::open(root)?);
+        let store = Self {
+            root: root.to_owned(),
+            private_pool,
+            shared: OnceLock::new(),
+            cache: Mutex::default(),
+        };
         store.collect_layers()?;
         Ok(store)
     }
@@ -126,15 +135,15 @@ impl ImageStore {
         fs::create_dir_all(root).map_err(at(root))?;
         // Restrict access to the owner, because layers contain setuid programs.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(shared).map_err(at(shared))?;
-        let file = root.join(SHARING);
-        let current: Option<Sharing> = disk::read(&file).map_err(at(&file))?;
+        let file = root.join(SHARING_FILE);
+        let current: Option<SharedPoolMembership> = disk::read(&file).map_err(at(&file))?;
         // Derive the member name from the path, so that a recreated store overwrites the deleted
         // store's references.
         let derived = hex::encode(
             &Sha256::digest(std::path::absolute(root)?.as_os_str().as_encoded_bytes())[..16],
         );
         let member = current.as_ref().map_or(derived, |current| current.member.clone());
-        let sharing = Sharing { path: std::path::absolute(shared)?, member };
+        let sharing = SharedPoolMembership { path: std::path::absolute(shared)?, member };
         if current.as_ref() == Some(&sharing) {
             Ok(())
         } else {
@@ -144,50 +153,51 @@ impl ImageStore {
 
     /// The shared pool, if any. It is opened lazily, because [`Self::share_layers`] may be called
     /// while the store is open.
-    fn shared(&self) -> io::Result<Option<&(Arc<Pool>, String)>> {
-        let file = self.root.join(SHARING);
+    fn shared(&self) -> io::Result<Option<&SharedPool>> {
+        let file = self.root.join(SHARING_FILE);
         if self.shared.get().is_none()
-            && let Some(Sharing { path, member }) = disk::read(&file).map_err(at(&file))?
+            && let Some(SharedPoolMembership { path, member }) =
+                disk::read(&file).map_err(at(&file))?
         {
             let pool = Arc::new(Pool::open(&path)?);
             // Unreferenced layers may be incomplete after a power failure.
             drop(pool.sweep(&BTreeSet::new())?);
-            self.shared.get_or_init(|| (pool, member));
+            self.shared.get_or_init(|| SharedPool { pool, member });
         }
         Ok(self.shared.get())
     }
 
     /// The pool that receives new layers.
     pub(super) fn pool(&self) -> io::Result<Arc<Pool>> {
-        Ok(Arc::clone(self.shared()?.map_or(&self.own, |(pool, _)| pool)))
+        Ok(Arc::clone(self.shared()?.map_or(&self.private_pool, |shared| &shared.pool)))
     }
 
     /// Reloads the records if the directory has changed, for example because another process wrote
     /// to it.
-    fn refresh(&self, known: &mut Known) -> io::Result<()> {
+    fn refresh(&self, cache: &mut RecordCache) -> io::Result<()> {
         let directory = self.root.join("images");
-        let changed = fs::metadata(&directory).map_err(at(&directory))?.modified()?;
-        if known.as_of == Some(changed) {
+        let mtime = fs::metadata(&directory).map_err(at(&directory))?.modified()?;
+        if cache.directory_mtime == Some(mtime) {
             return Ok(());
         }
-        known.images.clear();
+        cache.images.clear();
         for entry in fs::read_dir(&directory).map_err(at(&directory))? {
             let file = entry.map_err(at(&directory))?.path();
             let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else {
                 continue;
             };
-            known.images.insert(record.id.clone(), Arc::new(record));
+            cache.images.insert(record.id.clone(), Arc::new(record));
         }
-        known.as_of = Some(changed);
+        cache.directory_mtime = Some(mtime);
         Ok(())
     }
 
-    fn up_to_date(&self) -> MutexGuard<'_, Known> {
-        let mut known = self.known.lock();
-        if let Err(error) = self.refresh(&mut known) {
+    fn fresh_cache(&self) -> MutexGuard<'_, RecordCache> {
+        let mut cache = self.cache.lock();
+        if let Err(error) = self.refresh(&mut cache) {
             tracing::warn!(%error, "cannot read the image records");
         }
-        known
+        cache
     }
 
     /// Takes the store's exclusive lock on records and layers, across threads and processes. Not
@@ -195,7 +205,7 @@ impl ImageStore {
     pub(super) fn lock(&self) -> io::Result<File> {
         let layers = staging::lock(&self.root.join("layers"))?;
         // Invalidate the cache: the directory's mtime misses changes within one clock tick.
-        self.known.lock().as_of = None;
+        self.cache.lock().directory_mtime = None;
         Ok(layers)
     }
 
@@ -206,23 +216,23 @@ impl ImageStore {
 
     /// This process's staging directory.
     pub(super) fn staging(&self) -> &StagingDir {
-        self.own.staging()
+        self.private_pool.staging()
     }
 
     /// The directory of a layer, in the private pool if it exists there and otherwise in the shared
     /// pool.
     pub fn layer(&self, name: &str) -> PathBuf {
-        let own = self.own.layer(name);
+        let private_pool = self.private_pool.layer(name);
         match self.shared() {
-            Ok(Some((pool, _))) if !own.is_dir() => pool.layer(name),
-            _ => own,
+            Ok(Some(SharedPool { pool, .. })) if !private_pool.is_dir() => pool.layer(name),
+            _ => private_pool,
         }
     }
 
     /// Finds an image by ID or name.
     pub fn find(&self, image: &str) -> Option<Arc<ImageRecord>> {
-        let known = self.up_to_date();
-        let images = &known.images;
+        let cache = self.fresh_cache();
+        let images = &cache.images;
         if let Some(record) = images.get(image) {
             return Some(Arc::clone(record));
         }
@@ -231,51 +241,52 @@ impl ImageStore {
     }
 
     pub fn list(&self) -> Vec<Arc<ImageRecord>> {
-        self.up_to_date().images.values().cloned().collect()
+        self.fresh_cache().images.values().cloned().collect()
     }
 
     /// Returns the image with this ID if all of its layers exist.
     pub(super) fn find_complete(&self, id: &str) -> Option<Arc<ImageRecord>> {
-        let record = self.up_to_date().images.get(id).cloned()?;
+        let record = self.fresh_cache().images.get(id).cloned()?;
         record.layers.iter().all(|layer| self.layer(layer).is_dir()).then_some(record)
     }
 
     /// Adds the names of `image` to the stored image with the same ID. Returns `None` if that is
-    /// missing or incomplete. The caller must hold the [`lock`](Self::alone) lock.
-    pub(super) fn name(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
-        let Some(there) = self.find_complete(&image.id) else { return Ok(None) };
+    /// missing or incomplete. The caller must hold the [`lock`](Self::lock).
+    pub(super) fn add_names(&self, image: &ImageRecord) -> io::Result<Option<Arc<ImageRecord>>> {
+        let Some(existing) = self.find_complete(&image.id) else { return Ok(None) };
         // Use the new configuration, because the stored record may lack some of its fields.
-        let mut named = ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&there) };
-        merge(&mut named.tags, &image.tags);
-        merge(&mut named.digests, &image.digests);
-        named.origin = named.origin.max(image.origin);
-        if named == *there { Ok(Some(there)) } else { self.insert(named).map(Some) }
+        let mut merged =
+            ImageRecord { config: image.config.clone(), ..ImageRecord::clone(&existing) };
+        merge(&mut merged.tags, &image.tags);
+        merge(&mut merged.digests, &image.digests);
+        merged.origin = merged.origin.max(image.origin);
+        if merged == *existing { Ok(Some(existing)) } else { self.insert(merged).map(Some) }
     }
 
     /// Adds an image whose layers are already stored, and removes its tags from other images. The
-    /// caller must hold the [`lock`](Self::alone) lock.
+    /// caller must hold the [`lock`](Self::lock).
     pub(super) fn insert(&self, mut record: ImageRecord) -> io::Result<Arc<ImageRecord>> {
-        let images = self.records()?;
+        let images = self.reload_records()?;
         // Write the references before the record, so that another store cannot delete a recorded
         // image's layers.
         self.write_references(images.values().map(Arc::as_ref).chain([&record]))?;
-        if let Some(before) = images.get(&record.id) {
-            merge(&mut record.tags, &before.tags);
-            merge(&mut record.digests, &before.digests);
-            record.origin = record.origin.max(before.origin);
+        if let Some(existing) = images.get(&record.id) {
+            merge(&mut record.tags, &existing.tags);
+            merge(&mut record.digests, &existing.digests);
+            record.origin = record.origin.max(existing.origin);
         }
         let record = Arc::new(record);
-        let robbed = images.values().filter(|other| {
+        let untagged = images.values().filter(|other| {
             other.id != record.id && other.tags.iter().any(|tag| record.tags.contains(tag))
         });
-        let robbed = robbed.map(|other| {
+        let untagged = untagged.map(|other| {
             let mut other = ImageRecord::clone(other);
             other.tags.retain(|tag| !record.tags.contains(tag));
             Arc::new(other)
         });
-        for changed in robbed.chain([Arc::clone(&record)]) {
+        for changed in untagged.chain([Arc::clone(&record)]) {
             self.write(&changed)?;
-            self.known.lock().images.insert(changed.id.clone(), changed);
+            self.cache.lock().images.insert(changed.id.clone(), changed);
         }
         Ok(record)
     }
@@ -283,9 +294,9 @@ impl ImageStore {
     /// Adds an image from another store in the same layer pool. Returns false if any of its layers
     /// is missing.
     pub fn adopt(&self, image: &ImageRecord) -> io::Result<bool> {
-        let layers: Vec<String> = with_origins(image.layers.iter()).into_iter().collect();
+        let layers: Vec<String> = with_base_layers(image.layers.iter()).into_iter().collect();
         let _lease = self.pool()?.lease(&layers)?;
-        let _alone = self.lock()?;
+        let _lock = self.lock()?;
         if !image.layers.iter().all(|layer| self.layer(layer).is_dir()) {
             return Ok(false);
         }
@@ -294,36 +305,38 @@ impl ImageStore {
 
     /// Removes an image, and the layers that no other image, pull or import uses.
     pub fn remove(&self, image: &str) -> io::Result<()> {
-        let alone = self.lock()?;
+        let lock = self.lock()?;
         let Some(record) = self.find(image) else { return Ok(()) };
         let file = self.path(&record.id);
         ignore_not_found(fs::remove_file(&file)).map_err(at(&file))?;
         // Sync the removal before deleting layers, so that a power failure cannot restore a record
         // without its layers.
         disk::sync_parent(&file).map_err(at(&file))?;
-        drop(alone);
+        drop(lock);
         self.collect_layers()
     }
 
     /// Deletes the layers that no image, pull or import uses.
     pub(super) fn collect_layers(&self) -> io::Result<()> {
-        let alone = self.lock()?;
-        let images = self.records()?;
+        let lock = self.lock()?;
+        let images = self.reload_records()?;
         self.write_references(images.values().map(Arc::as_ref))?;
-        let own = self.own.sweep(&with_origins(images.values().flat_map(|image| &image.layers)))?;
-        // Release the lock first: dropping `own` deletes the swept files, which is slow.
-        drop(alone);
-        drop(own);
-        self.shared()?.map_or(Ok(()), |(pool, _)| pool.sweep(&BTreeSet::new()).map(drop))
+        let garbage = self
+            .private_pool
+            .sweep(&with_base_layers(images.values().flat_map(|image| &image.layers)))?;
+        // Release the lock first: dropping `garbage` deletes the swept files, which is slow.
+        drop(lock);
+        drop(garbage);
+        self.shared()?.map_or(Ok(()), |shared| shared.pool.sweep(&BTreeSet::new()).map(drop))
     }
 
     /// Rereads all records. Read errors are returned, because an incomplete list would cause layers
     /// in use to be deleted.
-    fn records(&self) -> io::Result<BTreeMap<String, Arc<ImageRecord>>> {
-        let mut known = self.known.lock();
-        known.as_of = None;
-        self.refresh(&mut known)?;
-        Ok(known.images.clone())
+    fn reload_records(&self) -> io::Result<BTreeMap<String, Arc<ImageRecord>>> {
+        let mut cache = self.cache.lock();
+        cache.directory_mtime = None;
+        self.refresh(&mut cache)?;
+        Ok(cache.images.clone())
     }
 
     /// Records in the shared pool which of its layers `images` use.
@@ -331,10 +344,11 @@ impl ImageStore {
         &self,
         images: impl Iterator<Item = &'a ImageRecord>,
     ) -> io::Result<()> {
-        let Some((pool, member)) = self.shared()? else { return Ok(()) };
-        let layers =
-            images.flat_map(|image| &image.layers).filter(|layer| !self.own.layer(layer).is_dir());
-        pool.set_references(member, &with_origins(layers))
+        let Some(SharedPool { pool, member }) = self.shared()? else { return Ok(()) };
+        let layers = images
+            .flat_map(|image| &image.layers)
+            .filter(|layer| !self.private_pool.layer(layer).is_dir());
+        pool.set_references(member, &with_base_layers(layers))
     }
 
     fn path(&self, id: &str) -> PathBuf {
@@ -353,7 +367,7 @@ impl ImageStore {
 }
 
 /// The layers, and for each variant the layer that it was made from.
-fn with_origins<'a>(layers: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
+fn with_base_layers<'a>(layers: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     layers.flat_map(|layer| [layer.clone(), layer_variant::origin(layer).to_owned()]).collect()
 }
 
@@ -407,22 +421,24 @@ mod tests {
         assert_eq!(store.find("x:1").unwrap().id, "sha256:b");
         assert!(store.find("sha256:a").unwrap().tags.is_empty());
         store.remove("sha256:a").unwrap();
-        let there =
+        let existing =
             ["sha256:l1", "sha256:l2", "sha256:l3"].map(|layer| store.layer(layer).exists());
-        assert_eq!(there, [true, false, true]);
+        assert_eq!(existing, [true, false, true]);
     }
 
     #[test]
     fn failed_unpack_leaves_no_staged_files() {
         let directory = tempfile::tempdir().unwrap();
         let store = Arc::new(ImageStore::open(directory.path()).unwrap());
-        let packed = store.staging().new_path();
-        fs::write(&*packed, b"\x1f\x8b is how gzip begins").unwrap();
+        let compressed = store.staging().new_path();
+        fs::write(&*compressed, b"\x1f\x8b is how gzip begins").unwrap();
         assert!(
-            Ingest::new(&store, vec!["sha256:a".to_owned()]).unpack("sha256:a", &packed).is_err()
+            Ingest::new(&store, vec!["sha256:a".to_owned()])
+                .unpack("sha256:a", &compressed)
+                .is_err()
         );
-        drop(packed);
-        assert_eq!(fs::read_dir(store.staging().folder()).unwrap().count(), 0);
+        drop(compressed);
+        assert_eq!(fs::read_dir(store.staging().directory()).unwrap().count(), 0);
     }
 
     #[test]
@@ -435,7 +451,11 @@ mod tests {
             [(Origin::Pulled, false), (Origin::Imported, true), (Origin::Pulled, true)]
         {
             assert_eq!(
-                store.name(&ImageRecord { origin, ..image.clone() }).unwrap().unwrap().is_pinned(),
+                store
+                    .add_names(&ImageRecord { origin, ..image.clone() })
+                    .unwrap()
+                    .unwrap()
+                    .is_pinned(),
                 is_pinned
             );
         }

@@ -27,11 +27,13 @@ pub fn opaque_xattr() -> &'static str {
 }
 
 /// Adds `path` to an error's message; for `map_err`.
+#[deprecated(note = "at=>with_path")]
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// An error about malformed input.
+#[deprecated(note = "invalid=>invalid_data")]
 pub fn invalid(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
@@ -178,6 +180,7 @@ pub fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
 
 /// How [`duplicate`] treats files other than directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
+#[deprecated(note = "Files=>FileStrategy")]
 pub enum Files {
     /// Copies the files, preserving hard links between them.
     Copy,

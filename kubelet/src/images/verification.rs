@@ -15,84 +15,109 @@ pub enum Verification {
     Pulled,
     /// Verifies all images except those listed: names without a tag, or prefixes that end in a
     /// slash.
-    AllBut(Vec<String>),
+    AllExcept(Vec<String>),
     /// Verifies all images, including preloaded ones.
     All,
 }
 
+/// An invalid verification policy or allowlist.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VerificationError {
+    #[error(
+        "must be NeverVerify, NeverVerifyPreloadedImages, NeverVerifyAllowlistedImages or \
+         AlwaysVerify"
+    )]
+    UnknownPolicy,
+    #[error("requires the policy NeverVerifyAllowlistedImages")]
+    UnusedAllowlist,
+    #[error("{0:?} names no registry")]
+    NoRegistry(String),
+    /// Holds the message of the image name parser.
+    #[error("{0}")]
+    InvalidImageName(String),
+    #[error("{0:?} has a tag or a digest")]
+    HasTagOrDigest(String),
+}
+
+impl VerificationError {
+    /// The KubeletConfiguration field that has the invalid value.
+    #[must_use]
+    pub fn field(&self) -> &'static str {
+        match self {
+            Self::UnknownPolicy => "imagePullCredentialsVerificationPolicy",
+            _ => "preloadedImagesVerificationAllowlist",
+        }
+    }
+}
+
 impl Verification {
     /// Parses `imagePullCredentialsVerificationPolicy` and `preloadedImagesVerificationAllowlist`.
-    pub fn read(policy: Option<&str>, listed: &[String]) -> Result<Self, (&'static str, String)> {
-        let wrong = |why: String| ("preloadedImagesVerificationAllowlist", why);
+    pub fn parse(policy: Option<&str>, allowlist: &[String]) -> Result<Self, VerificationError> {
         let policy = match policy {
             Some("NeverVerifyAllowlistedImages") => {
-                return listed
+                return allowlist
                     .iter()
-                    .map(|pattern| read(pattern))
+                    .map(|pattern| parse_pattern(pattern))
                     .collect::<Result<_, _>>()
-                    .map(Self::AllBut)
-                    .map_err(wrong);
+                    .map(Self::AllExcept);
             }
             None | Some("" | "NeverVerifyPreloadedImages") => Self::Pulled,
             Some("NeverVerify") => Self::Never,
             Some("AlwaysVerify") => Self::All,
-            Some(_) => {
-                let known = "must be NeverVerify, NeverVerifyPreloadedImages, \
-                             NeverVerifyAllowlistedImages or AlwaysVerify";
-                return Err(("imagePullCredentialsVerificationPolicy", known.to_owned()));
-            }
+            Some(_) => return Err(VerificationError::UnknownPolicy),
         };
-        if listed.is_empty() {
+        if allowlist.is_empty() {
             return Ok(policy);
         }
-        Err(wrong("requires the policy NeverVerifyAllowlistedImages".to_owned()))
+        Err(VerificationError::UnusedAllowlist)
     }
 
     /// The policy's name.
     #[must_use]
+    #[deprecated(note = "policy=>policy_name")]
     pub fn policy(&self) -> &'static str {
         match self {
             Self::Never => "NeverVerify",
             Self::Pulled => "NeverVerifyPreloadedImages",
-            Self::AllBut(_) => "NeverVerifyAllowlistedImages",
+            Self::AllExcept(_) => "NeverVerifyAllowlistedImages",
             Self::All => "AlwaysVerify",
         }
     }
 
     /// Whether the image `name` (without a tag) is exempt from verification.
     #[must_use]
-    pub fn trusts(&self, name: &str) -> bool {
-        let matches = |listed: &String| {
-            name == listed || listed.ends_with('/') && name.starts_with(listed.as_str())
+    pub fn is_exempt(&self, name: &str) -> bool {
+        let matches = |allowlist: &String| {
+            name == allowlist || allowlist.ends_with('/') && name.starts_with(allowlist.as_str())
         };
         match self {
             Self::Never => true,
             Self::Pulled | Self::All => false,
-            Self::AllBut(listed) => listed.iter().any(matches),
+            Self::AllExcept(allowlist) => allowlist.iter().any(matches),
         }
     }
 
     /// Whether access to an image without a pull record is denied.
     #[must_use]
-    pub fn wants_proof(&self) -> bool {
-        matches!(self, Self::AllBut(_) | Self::All)
+    pub fn requires_pull_record(&self) -> bool {
+        matches!(self, Self::AllExcept(_) | Self::All)
     }
 }
 
 /// Converts an allowlist pattern to a normalized name or prefix.
-fn read(pattern: &str) -> Result<String, String> {
-    if let Some(beginning) = pattern.strip_suffix('*').filter(|beginning| beginning.ends_with('/'))
-    {
-        let is_wrong = beginning.len() == 1 || beginning.contains(['*', ' ']);
-        return if is_wrong {
-            Err(format!("{pattern:?} names no registry"))
+fn parse_pattern(pattern: &str) -> Result<String, VerificationError> {
+    if let Some(prefix) = pattern.strip_suffix('*').filter(|prefix| prefix.ends_with('/')) {
+        let is_invalid = prefix.len() == 1 || prefix.contains(['*', ' ']);
+        return if is_invalid {
+            Err(VerificationError::NoRegistry(pattern.to_owned()))
         } else {
-            Ok(beginning.to_owned())
+            Ok(prefix.to_owned())
         };
     }
-    let reference = name::parse(pattern).map_err(|error| error.to_string())?;
+    let reference = name::parse(pattern)
+        .map_err(|error| VerificationError::InvalidImageName(error.to_string()))?;
     if pattern.rsplit('/').next().is_some_and(|last| last.contains([':', '@'])) {
-        return Err(format!("{pattern:?} has a tag or a digest"));
+        return Err(VerificationError::HasTagOrDigest(pattern.to_owned()));
     }
     Ok(name::repository(&reference))
 }
@@ -103,13 +128,13 @@ mod tests {
 
     #[test]
     fn allowlist_matches_image_names_and_prefixes() {
-        let read = |policy: &str, listed: &[&str]| {
-            Verification::read(
+        let read = |policy: &str, allowlist: &[&str]| {
+            Verification::parse(
                 Some(policy),
-                &listed.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>(),
+                &allowlist.iter().map(|pattern| (*pattern).to_owned()).collect::<Vec<_>>(),
             )
         };
-        let listed = read("NeverVerifyAllowlistedImages", &["nginx", "example.com/base/*"])
+        let allowlist = read("NeverVerifyAllowlistedImages", &["nginx", "example.com/base/*"])
             .unwrap_or_default();
         for (name, trusted) in [
             ("docker.io/library/nginx", true),
@@ -117,11 +142,11 @@ mod tests {
             ("example.com/other", false),
             ("", false),
         ] {
-            assert_eq!(listed.trusts(name), trusted, "{name}");
+            assert_eq!(allowlist.is_exempt(name), trusted, "{name}");
         }
-        assert_eq!(Verification::read(None, &[]), Ok(Verification::Pulled));
-        for (policy, listed) in [("Sometimes", &[][..]), ("AlwaysVerify", &["nginx"])] {
-            assert!(read(policy, listed).is_err(), "{policy}");
+        assert_eq!(Verification::parse(None, &[]), Ok(Verification::Pulled));
+        for (policy, allowlist) in [("Sometimes", &[][..]), ("AlwaysVerify", &["nginx"])] {
+            assert!(read(policy, allowlist).is_err(), "{policy}");
         }
         for pattern in ["nginx:1", "/*", "a*", "example.com/*/*"] {
             assert!(read("NeverVerifyAllowlistedImages", &[pattern]).is_err(), "{pattern}");

@@ -9,19 +9,21 @@ use ruzstd::decoding::{
 };
 
 /// A reader that decompresses all frames of a source.
+#[deprecated(note = "Frames=>MultiFrameDecoder")]
 pub struct Frames<R> {
     source: R,
     decoder: FrameDecoder,
     /// Whether the decoder is within a frame.
-    inside: bool,
+    is_in_frame: bool,
 }
 
 impl<R: BufRead> Frames<R> {
     pub fn new(source: R) -> Self {
-        Self { source, decoder: FrameDecoder::new(), inside: false }
+        Self { source, decoder: FrameDecoder::new(), is_in_frame: false }
     }
 
     /// Advances to the next non-skippable frame. Returns `false` at the end of the source.
+    #[deprecated(note = "next=>next_frame")]
     fn next(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {
@@ -44,15 +46,15 @@ impl<R: BufRead> Frames<R> {
 
 impl<R: BufRead> Read for Frames<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() && (self.inside || self.next()?) {
-            self.inside = true;
+        while !buffer.is_empty() && (self.is_in_frame || self.next()?) {
+            self.is_in_frame = true;
             while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-                let one = BlockDecodingStrategy::UptoBlocks(1);
-                let decoded = self.decoder.decode_blocks(&mut self.source, one);
+                let strategy = BlockDecodingStrategy::UptoBlocks(1);
+                let decoded = self.decoder.decode_blocks(&mut self.source, strategy);
                 decoded.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
             }
             match self.decoder.read(buffer)? {
-                0 => self.inside = false,
+                0 => self.is_in_frame = false,
                 read => return Ok(read),
             }
         }
@@ -78,9 +80,9 @@ mod tests {
             .each_ref()
             .map(|part| compress_to_vec(part.as_slice(), CompressionLevel::Fastest));
         let skipped = [&0x184d_2a50_u32.to_le_bytes()[..], &3_u32.to_le_bytes(), b"abc"].concat();
-        let whole = [skipped.as_slice(), &first, &skipped, &second, &skipped].concat();
-        assert!(read(&whole).is_ok_and(|content| content == parts.concat()));
-        for wrong in [&whole[..whole.len() - 1], &whole[..first.len()], b"no frame"] {
+        let stream = [skipped.as_slice(), &first, &skipped, &second, &skipped].concat();
+        assert!(read(&stream).is_ok_and(|content| content == parts.concat()));
+        for wrong in [&stream[..stream.len() - 1], &stream[..first.len()], b"no frame"] {
             assert!(read(wrong).is_err());
         }
     }

@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ServiceAccount};
 use kontiki_api::resources::{SECRETS, SERVICE_ACCOUNTS};
@@ -333,7 +334,7 @@ struct Owner<'a> {
 
 #[async_trait]
 impl providers::Owner for Owner<'_> {
-    async fn account(&self) -> Result<Account, String> {
+    async fn service_account(&self) -> anyhow::Result<Account> {
         let namespace = model::namespace(self.pod);
         let service_account: ServiceAccount = self
             .worker
@@ -341,16 +342,16 @@ impl providers::Owner for Owner<'_> {
             .client
             .get(SERVICE_ACCOUNTS, namespace, self.account)
             .await
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| anyhow!("{error}"))?;
         let uid = service_account.metadata.uid.unwrap_or_default();
         let annotations = service_account.metadata.annotations.unwrap_or_default();
         Ok(Account { name: format!("{namespace}/{}", self.account), uid, annotations })
     }
 
-    async fn token(&self, audience: &str) -> Result<String, String> {
+    async fn token(&self, audience: &str) -> anyhow::Result<String> {
         let token =
             crate::volumes::token(&self.worker.access(false), self.pod, audience, None).await;
-        token.map(|token| token.text).map_err(|error| format!("{error:#}"))
+        token.map(|token| token.text)
     }
 }
 

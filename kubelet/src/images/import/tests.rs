@@ -185,7 +185,7 @@ fn the_native_platform_of_an_index_is_selected() {
     let mut layout = Layout::default();
     let native = Platform::native_architecture();
     let foreign = layout.image("s390x");
-    let own = layout.image(native);
+    let local = layout.image(native);
     let absent = Layout::default().image("riscv64");
     let statement = layout.blob("in-toto+json", b"{}".to_vec());
     let attestation = json!({
@@ -193,7 +193,7 @@ fn the_native_platform_of_an_index_is_selected() {
         "layers": [statement],
     });
     let attestation = layout.blob("oci.image.manifest.v1+json", attestation.to_string().into());
-    let flat = [attestation, absent, foreign, own];
+    let flat = [attestation, absent, foreign, local];
     let inner = layout.index(&flat);
     let outer = layout.index(std::slice::from_ref(&inner));
     let mut by_containerd = named(&outer, "1");
@@ -245,11 +245,11 @@ fn oci_layout_with_docker_manifest_gets_its_repo_tags() {
 fn foreign_and_unnamed_images_are_imported_with_a_warning() {
     let mut layout = Layout::default();
     let foreign = layout.image("s390x");
-    let own = layout.image(Platform::native_architecture());
+    let local = layout.image(Platform::native_architecture());
     for (manifest, warning) in [
         (named(&foreign, "app:1"), "linux/s390x"),
-        (named(&own, "latest"), "--tag"),
-        (own, "has no name"),
+        (named(&local, "latest"), "--tag"),
+        (local, "has no name"),
     ] {
         let node = Node::new();
         let Imported { images, warnings } = node.import(&layout.tar("", &[manifest])).unwrap();

@@ -103,7 +103,7 @@ fn killed_or_paused_node_does_not_block_unpacking() {
     paused.lock().unwrap();
     node.pool()
         .unwrap()
-        .wait_for_turn("paused", &File::open(&path).unwrap(), Duration::from_millis(50))
+        .wait_for_lock("paused", &File::open(&path).unwrap(), Duration::from_millis(50))
         .unwrap();
 }
 
@@ -114,9 +114,9 @@ fn enabling_sharing_keeps_existing_layers_in_place() {
     let old = archive(&[("old", b"1")]);
     let new = archive(&[("new", b"2")]);
     // Create a store in the on-disk format of the first release.
-    let own = cluster.path("a/layers").join(file_name(&digest(&old)));
-    fs::create_dir_all(&own).unwrap();
-    fs::write(Unpacked::file(&own), "1").unwrap();
+    let local = cluster.path("a/layers").join(file_name(&digest(&old)));
+    fs::create_dir_all(&local).unwrap();
+    fs::write(Unpacked::file(&local), "1").unwrap();
     fs::create_dir(cluster.path("a/images")).unwrap();
     let config =
         r#"{"env":[],"entrypoint":[],"cmd":["x"],"working_dir":"","user":"","stop_signal":""}"#;
@@ -132,7 +132,7 @@ fn enabling_sharing_keeps_existing_layers_in_place() {
     running.remove("old").unwrap();
     assert_eq!(
         running.layer(&digest(&old)),
-        own,
+        local,
         "the layer stays in place because containers may have it mounted"
     );
     assert_eq!((cluster.layers("a"), cluster.layers("shared")), (1, 1));

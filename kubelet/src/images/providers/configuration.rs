@@ -51,14 +51,14 @@ pub struct Provider {
     pub args: Vec<String>,
     /// Added to the environment inherited from the kubelet.
     #[serde(default)]
-    pub env: Vec<Variable>,
+    pub env: Vec<EnvVar>,
     /// If set, the provider receives the pulling pod's ServiceAccount token.
     pub token_attributes: Option<TokenAttributes>,
 }
 
 /// An environment variable for a provider.
 #[derive(Debug, Deserialize)]
-pub struct Variable {
+pub struct EnvVar {
     pub name: String,
     pub value: String,
 }
@@ -90,7 +90,7 @@ pub enum CacheType {
 }
 
 /// Parses the providers. Reports all validation errors together.
-pub(super) fn read(text: &str) -> Result<Vec<Provider>, Error> {
+pub(super) fn parse(text: &str) -> Result<Vec<Provider>, Error> {
     let file: File = kontiki_yaml::from_slice_strict(text.as_bytes())?;
     let mut errors: Vec<String> = file.providers.iter().flat_map(validate).collect();
     if file.providers.is_empty() {
@@ -123,24 +123,24 @@ fn validate(provider: &Provider) -> Vec<String> {
         ));
     }
     let Some(attributes) = token_attributes else { return errors };
-    let mut wrong =
-        |what: &str| errors.push(format!("providers.tokenAttributes of {name}: {what}"));
+    let mut add_error =
+        |message: &str| errors.push(format!("providers.tokenAttributes of {name}: {message}"));
     if api_version != VERSIONS[0] {
-        wrong(&format!("only supported for {} API version", VERSIONS[0]));
+        add_error(&format!("only supported for {} API version", VERSIONS[0]));
     }
     if attributes.service_account_token_audience.is_empty() {
-        wrong("serviceAccountTokenAudience is required");
+        add_error("serviceAccountTokenAudience is required");
     }
     let required = &attributes.required_service_account_annotation_keys;
     let optional = &attributes.optional_service_account_annotation_keys;
     if !attributes.require_service_account && !required.is_empty() {
-        wrong(
+        add_error(
             "requireServiceAccount cannot be false when requiredServiceAccountAnnotationKeys is \
              set",
         );
     }
     if required.iter().any(|key| optional.contains(key)) {
-        wrong("annotation keys cannot be both required and optional");
+        add_error("annotation keys cannot be both required and optional");
     }
     errors
 }
@@ -173,7 +173,7 @@ mod tests {
             "kind": "CredentialProviderConfig",
             "providers": [provider],
         });
-        match read(&file.to_string()) {
+        match parse(&file.to_string()) {
             Ok(_) => Vec::new(),
             Err(Error::Values(errors)) => errors,
             Err(error) => vec![error.to_string()],

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use anyhow::Result;
 use async_trait::async_trait;
 use sha2::{Digest, Sha256};
 
@@ -9,6 +10,7 @@ use super::configuration::{CacheType, TokenAttributes};
 
 /// The metadata of a ServiceAccount.
 #[derive(Clone, Debug, Default)]
+#[deprecated(note = "Account=>ServiceAccountMetadata")]
 pub struct Account {
     /// Namespace and name.
     pub name: String,
@@ -18,15 +20,17 @@ pub struct Account {
 
 /// Fetches the pulling pod's ServiceAccount and tokens from the API.
 #[async_trait]
+#[deprecated(note = "Owner=>ServiceAccountSource")]
 pub trait Owner: Send + Sync {
     /// Fetches the pod's ServiceAccount.
-    async fn account(&self) -> Result<Account, String>;
+
+    async fn service_account(&self) -> Result<Account>;
     /// Requests a ServiceAccount token for `audience`.
-    async fn token(&self, audience: &str) -> Result<String, String>;
+    async fn token(&self, audience: &str) -> Result<String>;
 }
 
 /// The ServiceAccount data that is passed to a provider.
-pub(super) struct AccountInfo {
+pub(super) struct ServiceAccountInfo {
     pub uid: String,
     /// Only the annotations that the provider is configured to receive.
     pub annotations: BTreeMap<String, String>,
@@ -35,14 +39,11 @@ pub(super) struct AccountInfo {
     pub key: String,
 }
 
-impl AccountInfo {
+impl ServiceAccountInfo {
     /// Returns `None` if the ServiceAccount lacks a required annotation, which is how it opts out
     /// of the provider.
-    pub async fn of(
-        owner: &dyn Owner,
-        attributes: &TokenAttributes,
-    ) -> Result<Option<Self>, String> {
-        let Account { name, uid, mut annotations } = owner.account().await?;
+    pub async fn fetch(source: &dyn Owner, attributes: &TokenAttributes) -> Result<Option<Self>> {
+        let Account { name, uid, mut annotations } = source.service_account().await?;
         let required = &attributes.required_service_account_annotation_keys;
         if !required.iter().all(|key| annotations.contains_key(key)) {
             return Ok(None);
@@ -51,7 +52,7 @@ impl AccountInfo {
             required.contains(key)
                 || attributes.optional_service_account_annotation_keys.contains(key)
         });
-        let token = owner.token(&attributes.service_account_token_audience).await?;
+        let token = source.token(&attributes.service_account_token_audience).await?;
         let mut key = format!("{name} {uid} {annotations:?}");
         if attributes.cache_type == CacheType::Token {
             key = format!("{key} {}", hex::encode(Sha256::digest(&token)));

@@ -57,12 +57,12 @@ impl<'a> Sources<'a> {
                     self.0.rotate_left(index);
                     return Ok(resolved);
                 }
-                Err(error) => failures.push(failure(registry, error)),
+                Err(error) => failures.push(log_failure(registry, error)),
             }
         }
         Err(PullError::Failed(format!(
             "failed to resolve reference \"{image}\": {}",
-            summary(&image.whole(), failures)
+            summarize_failures(&image.whole(), failures)
         )))
     }
 
@@ -91,13 +91,13 @@ impl<'a> Sources<'a> {
             match registry.download(blob, external, &mut out).await {
                 Ok(()) => return Ok(out),
                 Err(RegistryError::Io(error)) => return Err(error.into()),
-                Err(error) => failures.push(failure(registry, error)),
+                Err(error) => failures.push(log_failure(registry, error)),
             }
         }
         Err(PullError::Failed(format!(
             "failed to download {:.140}: {}",
             blob.digest,
-            summary("blob", failures)
+            summarize_failures("blob", failures)
         )))
     }
 }
@@ -125,24 +125,29 @@ async fn resolve_at(
 }
 
 /// An error and the host of its endpoint.
-type Failure = (String, RegistryError);
+struct Failure {
+    host: String,
+    error: RegistryError,
+}
 
-fn failure(registry: &Registry, error: RegistryError) -> Failure {
+fn log_failure(registry: &Registry, error: RegistryError) -> Failure {
     tracing::debug!(endpoint = %registry.root(), %error, "a registry endpoint failed");
-    (registry.root().authority().to_owned(), error)
+    Failure { host: registry.root().authority().to_owned(), error }
 }
 
 /// Formats the most relevant error in containerd's wording, followed by the errors of the other
 /// endpoints.
-fn summary(subject: &str, mut failures: Vec<Failure>) -> String {
-    failures.sort_by_key(|(_, error)| Reverse(error.relevance()));
-    let Some(((_, main), others)) = failures.split_first() else {
+fn summarize_failures(subject: &str, mut failures: Vec<Failure>) -> String {
+    failures.sort_by_key(|failure| Reverse(failure.error.relevance()));
+    let Some((Failure { error: primary, .. }, others)) = failures.split_first() else {
         return "the registry's address is invalid".to_owned();
     };
     let is_missing = |error: &RegistryError| matches!(error, RegistryError::NotFound);
-    let message = if is_missing(main) { format!("{subject}: {main}") } else { main.to_string() };
-    let others = others.iter().filter(|(_, error)| !(is_missing(main) && is_missing(error)));
-    let others: Vec<String> = others.map(|(host, error)| format!("{host}: {error}")).collect();
+    let message =
+        if is_missing(primary) { format!("{subject}: {primary}") } else { primary.to_string() };
+    let others = others.iter().filter(|other| !(is_missing(primary) && is_missing(&other.error)));
+    let others: Vec<String> =
+        others.map(|Failure { host, error }| format!("{host}: {error}")).collect();
     if others.is_empty() {
         message
     } else {

@@ -75,7 +75,7 @@ async fn failed_pull_leaves_no_files() {
         let error = node.pull(&image.serve(|_, reply| reply).await.host, None).await.unwrap_err();
         assert!(error.contains(message) && error.contains(&image.layers[1]), "{error}");
         let directories =
-            [node.directory.path().join("layers"), node.store.staging().folder().to_owned()];
+            [node.directory.path().join("layers"), node.store.staging().directory().to_owned()];
         eventually(|| {
             directories
                 .iter()

@@ -2,6 +2,7 @@
 
 use std::{fmt, net::IpAddr};
 
+use anyhow::anyhow;
 use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
@@ -29,10 +30,10 @@ pub struct Address {
 impl Address {
     /// Parses `[scheme://][user:password@]host[:port][/path]`. The default scheme is HTTPS, except
     /// for a loopback host with a port other than 443. A path replaces `/v2`.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
         let text = text.trim();
-        let shown = if text.contains('@') { "the URL".to_owned() } else { format!("{text:?}") };
-        let invalid = |problem: &str| format!("{shown} is not a valid address: {problem}");
+        let redacted = if text.contains('@') { "the URL".to_owned() } else { format!("{text:?}") };
+        let invalid = |problem: &str| anyhow!("{redacted} is not a valid address: {problem}");
         let (scheme, rest) =
             text.split_once("://").map_or((None, text), |(scheme, rest)| (Some(scheme), rest));
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -44,28 +45,28 @@ impl Address {
         let url = |scheme: &str| {
             Url::parse(&format!("{scheme}://{rest}")).map_err(|error| invalid(&error.to_string()))
         };
-        let written = url(scheme.unwrap_or("https"))?;
-        if !matches!(written.scheme(), "http" | "https") {
+        let parsed = url(scheme.unwrap_or("https"))?;
+        if !matches!(parsed.scheme(), "http" | "https") {
             return Err(invalid("the scheme must be http or https"));
         }
         let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let auth = authority.contains('@').then(|| {
             RegistryAuth::login(
-                decode(written.username()),
-                decode(written.password().unwrap_or_default()),
+                decode(parsed.username()),
+                decode(parsed.password().unwrap_or_default()),
             )
         });
         let (root, alternate) =
-            if scheme.is_none() && is_loopback(&written) && written.port().is_some() {
-                (api_root(url("http")?), Some(api_root(written)))
+            if scheme.is_none() && is_loopback(&parsed) && parsed.port().is_some() {
+                (api_root(url("http")?), Some(api_root(parsed)))
             } else {
-                (api_root(written), None)
+                (api_root(parsed), None)
             };
         Ok(Self { text: text.to_owned(), host, root, alternate, auth })
     }
 
     /// The default endpoint of a registry. On a loopback host it may use either scheme.
-    pub fn of_registry(registry: &str) -> Option<Self> {
+    pub fn default_for_registry(registry: &str) -> Option<Self> {
         let mut address = Self::parse(registry).ok()?;
         if is_loopback(&address.root) && address.alternate.is_none() {
             let plain = Self::parse(&format!("http://{registry}")).ok()?.root;

@@ -26,13 +26,13 @@ impl Registries {
                 }
                 tls.insert("insecure_skip_verify".into(), settings.skip_verify.into());
             }
-            let auth = config.auth.as_ref().map(auth).unwrap_or_default();
+            let auth = config.auth.as_ref().map(auth_to_yaml).unwrap_or_default();
             configs.insert(host.as_str().into(), mapping([("auth", auth), ("tls", tls.into())]));
         }
         let mirrors: Mapping = self
             .mirrors
             .iter()
-            .map(|(registry, entry)| (registry.as_str().into(), mirror(entry)))
+            .map(|(registry, entry)| (registry.as_str().into(), mirror_to_yaml(entry)))
             .collect();
         let document = mapping([("mirrors", mirrors.into()), ("configs", configs.into())]);
         // Strings and booleans always serialize.
@@ -40,7 +40,7 @@ impl Registries {
     }
 }
 
-fn mirror(mirror: &Mirror) -> Value {
+fn mirror_to_yaml(mirror: &Mirror) -> Value {
     let endpoints = mirror.endpoints.iter().map(|address| address.text.as_str()).collect();
     let rewrites = mirror
         .rewrites
@@ -49,7 +49,7 @@ fn mirror(mirror: &Mirror) -> Value {
     mapping([("endpoint", endpoints), ("rewrite", Value::Mapping(rewrites.collect()))])
 }
 
-fn auth(auth: &RegistryAuth) -> Value {
+fn auth_to_yaml(auth: &RegistryAuth) -> Value {
     let RegistryAuth { username, password, identity_token, registry_token } = auth;
     let fields = [
         ("username", username),

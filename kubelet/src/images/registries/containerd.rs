@@ -24,6 +24,7 @@ const PROXIED_LOCALHOST: &str = "LOCALHOST";
 
 /// Registry settings in containerd's terms.
 #[derive(Debug, Default)]
+#[deprecated(note = "Translated=>ContainerdRegistryConfig")]
 pub struct Translated {
     /// The contents of the `config_path` directory, by absolute path.
     pub files: BTreeMap<PathBuf, Vec<u8>>,
@@ -56,9 +57,9 @@ impl Registries {
             return Err(unsupported(format!("configs[{WILDCARD:?}].auth")));
         }
         let mut translated = Translated::default();
-        let named = self.mirrors.keys().chain(self.configs.keys());
-        for registry in named.flat_map(|name| address::aliases(name)).collect::<BTreeSet<_>>() {
-            let default = Address::of_registry(registry).filter(|_| registry != WILDCARD);
+        let hosts = self.mirrors.keys().chain(self.configs.keys());
+        for registry in hosts.flat_map(|name| address::aliases(name)).collect::<BTreeSet<_>>() {
+            let default = Address::default_for_registry(registry).filter(|_| registry != WILDCARD);
             let mirror = address::aliases(registry)
                 .into_iter()
                 .chain([WILDCARD])
@@ -68,7 +69,7 @@ impl Registries {
             // The top level describes the registry itself, which containerd tries last.
             let mut text = default
                 .iter()
-                .map(|own| format!("server = {}\n", quote(&endpoint(&own.root).0)))
+                .map(|address| format!("server = {}\n", quote(&endpoint_url(&address.root))))
                 .collect::<String>();
             text += &self.host_settings(
                 default.as_ref(),
@@ -77,13 +78,13 @@ impl Registries {
                 &mut translated,
             );
             let mirrors = mirror.into_iter().flat_map(|mirror| &mirror.endpoints);
-            let mut listed = BTreeSet::new();
+            let mut tables = BTreeSet::new();
             for (address, root) in mirrors
                 .flat_map(|address| address.roots().into_iter().map(move |root| (address, root)))
             {
-                let table = format!("host.{}", quote(&endpoint(&root).0));
-                if listed.insert(table.clone()) {
-                    let files = directory.join(format!("mirror-{}", listed.len()));
+                let table = format!("host.{}", quote(&endpoint_url(&root)));
+                if tables.insert(table.clone()) {
+                    let files = directory.join(format!("mirror-{}", tables.len()));
                     text += &format!(
                         "[{table}]\ncapabilities = [\"pull\", \"resolve\"]\noverride_path = true\n"
                     );
@@ -96,7 +97,7 @@ impl Registries {
                 }
             }
             // containerd 1.6 rejects a file without this table.
-            if listed.is_empty() {
+            if tables.is_empty() {
                 text += "[host]\n";
             }
             translated.files.insert(directory.join("hosts.toml"), text.into_bytes());
@@ -113,8 +114,9 @@ impl Registries {
         files: &Path,
         translated: &mut Translated,
     ) -> String {
-        let own = address.and_then(|address| self.host_config(&address.root));
-        let config = own.or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
+        let host_config = address.and_then(|address| self.host_config(&address.root));
+        let config =
+            host_config.or_else(|| self.configs.get(WILDCARD).cloned()).unwrap_or_default();
         let mut text = String::new();
         if let Some(tls) = &config.tls {
             translated.files.extend(
@@ -133,7 +135,7 @@ impl Registries {
             && let Some(auth) = address.auth.clone().or(config.auth)
         {
             if auth.registry_token.is_empty() {
-                translated.credentials.insert(endpoint(&address.root).1, auth);
+                translated.credentials.insert(endpoint_host(&address.root), auth);
             } else {
                 text += &format!(
                     "[{header_table}]\nAuthorization = {}\n",
@@ -145,15 +147,19 @@ impl Registries {
     }
 }
 
-/// The URL that containerd uses for an API root, and its host with the port.
-fn endpoint(root: &Url) -> (String, String) {
+/// The URL that containerd uses for an API root.
+fn endpoint_url(root: &Url) -> String {
+    format!("{}://{}{}", root.scheme(), endpoint_host(root), root.path())
+}
+
+/// The host and port in [`endpoint_url`].
+fn endpoint_host(root: &Url) -> String {
     let host = if address::is_loopback(root) {
         PROXIED_LOCALHOST
     } else {
         root.host_str().unwrap_or_default()
     };
-    let authority = root.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-    (format!("{}://{authority}{}", root.scheme(), root.path()), authority)
+    root.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
 }
 
 #[cfg(test)]

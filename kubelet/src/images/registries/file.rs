@@ -17,10 +17,10 @@ pub fn parse(documents: &[Node], directory: &Path) -> Result<Registries, Registr
     for document in documents {
         for (key, section) in Field::root(document).entries()? {
             let add = match key {
-                "mirrors" => Parser::mirror,
-                "configs" => Parser::config,
-                "auths" => Parser::deprecated_auth,
-                _ => return Err(section.unknown(&["mirrors", "configs", "auths"])),
+                "mirrors" => Parser::parse_mirror,
+                "configs" => Parser::parse_config,
+                "auths" => Parser::parse_deprecated_auth,
+                _ => return Err(section.unknown_key_error(&["mirrors", "configs", "auths"])),
             };
             for (host, entry) in section.entries()? {
                 add(&mut parser, host, &entry)?;
@@ -40,9 +40,9 @@ impl Parser<'_> {
         self.registries.warnings.push(field.error(problem).to_string());
     }
 
-    fn mirror(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
+    fn parse_mirror(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
         let registry = match host_key(key) {
-            Ok((host, false)) => host,
+            Ok(HostKey { host, has_path: false }) => host,
             _ => {
                 self.warn(
                     entry,
@@ -76,7 +76,7 @@ impl Parser<'_> {
             }
             mirror.rewrites.push(rewrite);
         }
-        let default = Address::of_registry(&registry);
+        let default = Address::default_for_registry(&registry);
         let is_default =
             |address: &Address| default.as_ref().is_some_and(|default| default.is_same(address));
         if !mirror.rewrites.is_empty() && mirror.endpoints.iter().all(is_default) {
@@ -92,15 +92,16 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn config(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
+    fn parse_config(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
         let [auth, tls] = entry.fields(["auth", "tls"])?;
-        let config = HostConfig { auth: self.auth(&auth)?, tls: Tls::load(&tls, self.directory)? };
+        let config =
+            HostConfig { auth: self.parse_auth(&auth)?, tls: Tls::load(&tls, self.directory)? };
         self.add_config(key, entry, config)
     }
 
     /// An entry of `auths`, the predecessor of `configs.HOST.auth`.
-    fn deprecated_auth(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
-        let config = HostConfig { auth: self.auth(entry)?, tls: None };
+    fn parse_deprecated_auth(&mut self, key: &str, entry: &Field) -> Result<(), RegistriesError> {
+        let config = HostConfig { auth: self.parse_auth(entry)?, tls: None };
         self.add_config(key, entry, config)
     }
 
@@ -110,7 +111,7 @@ impl Parser<'_> {
         entry: &Field,
         config: HostConfig,
     ) -> Result<(), RegistriesError> {
-        let (host, has_path) = host_key(key).map_err(|problem| entry.error(problem))?;
+        let HostKey { host, has_path } = host_key(key).map_err(|problem| entry.error(problem))?;
         if has_path {
             self.warn(entry, &format!("applies to all of {host}: the path is not used"));
         }
@@ -124,7 +125,7 @@ impl Parser<'_> {
         Ok(())
     }
 
-    fn auth(&mut self, section: &Field) -> Result<Option<RegistryAuth>, RegistriesError> {
+    fn parse_auth(&mut self, section: &Field) -> Result<Option<RegistryAuth>, RegistriesError> {
         let [username, password, encoded, identity_token, identitytoken, token] = section
             .fields(["username", "password", "auth", "identity_token", "identitytoken", "token"])?;
         let ((identity_token, "") | ("", identity_token)) =
@@ -151,13 +152,20 @@ impl Parser<'_> {
     }
 }
 
-/// The host of a key, which may be written as a URL, and whether the key has a repository path.
-fn host_key(key: &str) -> Result<(String, bool), String> {
+/// A key of `mirrors`, `configs` or `auths`.
+struct HostKey {
+    host: String,
+    /// Whether the key has a repository path.
+    has_path: bool,
+}
+
+/// Parses a key, which may be written as a URL.
+fn host_key(key: &str) -> anyhow::Result<HostKey> {
     // `_default` is containerd's name for the wildcard.
     if key == WILDCARD || key == "_default" {
-        return Ok((WILDCARD.to_owned(), false));
+        return Ok(HostKey { host: WILDCARD.to_owned(), has_path: false });
     }
     let address = Address::parse(key)?;
     let has_path = !matches!(address.root.path(), "/v1" | "/v2");
-    Ok((address.host, has_path))
+    Ok(HostKey { host: address.host, has_path })
 }

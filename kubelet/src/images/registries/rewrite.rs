@@ -1,5 +1,6 @@
 //! Rewrites of repository names for mirrors.
 
+use anyhow::anyhow;
 use regex::Regex;
 
 /// A regular expression and its replacement, in which `$1`, `${1}` and `${name}` refer to groups.
@@ -10,11 +11,11 @@ pub struct Rewrite {
 }
 
 impl Rewrite {
-    pub fn new(pattern: &str, replacement: &str) -> Result<Self, String> {
+    pub fn new(pattern: &str, replacement: &str) -> anyhow::Result<Self> {
         let pattern = Regex::new(pattern).map_err(|error| {
             // The last line has the cause; the others repeat the pattern.
             let message = error.to_string();
-            format!(
+            anyhow!(
                 "invalid regular expression: {}",
                 message.lines().last().unwrap_or_default().trim_start_matches("error: ")
             )
@@ -29,9 +30,9 @@ impl Rewrite {
             text.trim_start_matches('{').split(|c: char| !c.is_alphanumeric() && c != '_').next()
         });
         names.find(|name| match name.parse::<usize>() {
-            Ok(number) => number >= self.pattern.captures_len(),
+            Ok(index) => index >= self.pattern.captures_len(),
             Err(_) => {
-                !name.is_empty() && !self.pattern.capture_names().any(|known| known == Some(name))
+                !name.is_empty() && !self.pattern.capture_names().any(|group| group == Some(name))
             }
         })
     }

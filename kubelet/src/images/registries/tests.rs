@@ -168,11 +168,11 @@ fn encodings_and_yaml_styles_parse_to_the_same_configuration() {
 /// A directory with the certificate `cert`, its `key`, and an `other` key.
 fn tls_files() -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
-    let [own, other] =
+    let [local, other] =
         [(); 2].map(|()| rcgen::generate_simple_self_signed(["m.test".to_owned()]).unwrap());
     let files = [
-        ("cert", own.cert.pem()),
-        ("key", own.signing_key.serialize_pem()),
+        ("cert", local.cert.pem()),
+        ("key", local.signing_key.serialize_pem()),
         ("other", other.signing_key.serialize_pem()),
     ];
     files.iter().for_each(|(name, pem)| fs::write(directory.path().join(name), pem).unwrap());

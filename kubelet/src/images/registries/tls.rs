@@ -39,7 +39,7 @@ impl Tls {
         }
         match (PemFile::read(&cert, directory)?, PemFile::read(&key, directory)?) {
             (Some(cert), Some(key)) => {
-                tls.identity = Some(Arc::new(identity(&cert, &key)?));
+                tls.identity = Some(Arc::new(load_identity(&cert, &key)?));
                 tls.files.extend([("cert_file", cert.contents), ("key_file", key.contents)]);
             }
             (Some(_), None) => return Err(key.error("is required with cert_file")),
@@ -67,7 +67,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-fn identity(cert: &PemFile, key: &PemFile) -> Result<CertifiedKey, RegistriesError> {
+fn load_identity(cert: &PemFile, key: &PemFile) -> Result<CertifiedKey, RegistriesError> {
     let chain = cert.certificates()?;
     let der = PrivateKeyDer::from_pem_slice(&key.contents)
         .map_err(|_| key.error("contains no unencrypted PEM private key"))?;
@@ -110,9 +110,15 @@ impl<'a> PemFile<'a> {
 
     fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, RegistriesError> {
         match CertificateDer::pem_slice_iter(&self.contents).collect::<Result<Vec<_>, _>>() {
-            Ok(all) if all.is_empty() => Err(self.error("contains no PEM certificate")),
-            Ok(all) if all.iter().all(|der| x509_parser::parse_x509_certificate(der).is_ok()) => {
-                Ok(all)
+            Ok(certificates) if certificates.is_empty() => {
+                Err(self.error("contains no PEM certificate"))
+            }
+            Ok(certificates)
+                if certificates
+                    .iter()
+                    .all(|der| x509_parser::parse_x509_certificate(der).is_ok()) =>
+            {
+                Ok(certificates)
             }
             _ => Err(self.error("contains a malformed certificate")),
         }

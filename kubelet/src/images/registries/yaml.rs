@@ -25,7 +25,7 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
 }
 
 /// Parses every document of a stream.
-pub fn documents(text: &str) -> Result<Vec<Node>, serde_norway::Error> {
+pub fn parse_documents(text: &str) -> Result<Vec<Node>, serde_norway::Error> {
     let text = text.trim_start_matches('\u{feff}');
     // serde returns a scalar's source text only if a string is requested. So parse twice: the first
     // pass locates the scalars, and the second reads them as strings.
@@ -112,7 +112,7 @@ pub struct Field<'a> {
     node: &'a Node,
 }
 
-type Checked<T> = Result<T, super::RegistriesError>;
+type FieldResult<T> = Result<T, super::RegistriesError>;
 
 impl<'a> Field<'a> {
     pub fn root(node: &'a Node) -> Self {
@@ -131,7 +131,7 @@ impl<'a> Field<'a> {
     }
 
     /// The scalar; empty for a key without a value.
-    pub fn text(&self) -> Checked<&'a str> {
+    pub fn text(&self) -> FieldResult<&'a str> {
         match self.node {
             Node::Null => Ok(""),
             Node::Text(text) => Ok(text),
@@ -140,7 +140,7 @@ impl<'a> Field<'a> {
     }
 
     /// A YAML 1.1 boolean; false for a key without a value.
-    pub fn boolean(&self) -> Checked<bool> {
+    pub fn boolean(&self) -> FieldResult<bool> {
         match self.text().map(str::to_ascii_lowercase).as_deref() {
             Ok("true" | "yes" | "on" | "y") => Ok(true),
             Ok("false" | "no" | "off" | "n" | "") => Ok(false),
@@ -163,18 +163,18 @@ impl<'a> Field<'a> {
     }
 
     /// The entries of a mapping, with merge keys (`<<`) applied.
-    pub fn entries(&self) -> Checked<Vec<(&'a str, Self)>> {
-        let all = match self.node {
+    pub fn entries(&self) -> FieldResult<Vec<(&'a str, Self)>> {
+        let pairs = match self.node {
             Node::Null => return Ok(Vec::new()),
             Node::Map(entries) => entries,
             _ => return Err(self.error("expected a mapping")),
         };
-        let (merges, own): (Vec<_>, Vec<_>) = all.iter().partition(|(key, _)| key == "<<");
+        let (merges, explicit): (Vec<_>, Vec<_>) = pairs.iter().partition(|(key, _)| key == "<<");
         let mut entries: Vec<_> =
-            own.into_iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect();
+            explicit.into_iter().map(|(key, node)| (key.as_str(), self.child(key, node))).collect();
         for source in merges.into_iter().flat_map(|(key, node)| self.child(key, node).items()) {
             for (key, field) in source.entries()? {
-                if entries.iter().all(|(own, _)| *own != key) {
+                if entries.iter().all(|(explicit, _)| *explicit != key) {
                     entries.push((key, self.child(key, field.node)));
                 }
             }
@@ -184,21 +184,23 @@ impl<'a> Field<'a> {
 
     /// Returns the value of each of `keys`, or null for a missing key. Unknown and duplicate keys
     /// are errors.
-    pub fn fields<const N: usize>(&self, keys: [&str; N]) -> Checked<[Self; N]> {
-        let mut found: [Option<Self>; N] = [const { None }; N];
+    pub fn fields<const N: usize>(&self, keys: [&str; N]) -> FieldResult<[Self; N]> {
+        let mut values: [Option<Self>; N] = [const { None }; N];
         for (key, field) in self.entries()? {
-            let index =
-                keys.iter().position(|known| *known == key).ok_or_else(|| field.unknown(&keys))?;
-            if let Some(first) = found[index].replace(field) {
+            let index = keys
+                .iter()
+                .position(|expected| *expected == key)
+                .ok_or_else(|| field.unknown_key_error(&keys))?;
+            if let Some(first) = values[index].replace(field) {
                 return Err(first.error("duplicate key"));
             }
         }
         Ok(std::array::from_fn(|index| {
-            found[index].take().unwrap_or_else(|| self.child(keys[index], &Node::Null))
+            values[index].take().unwrap_or_else(|| self.child(keys[index], &Node::Null))
         }))
     }
 
-    pub fn unknown(&self, keys: &[&str]) -> super::RegistriesError {
+    pub fn unknown_key_error(&self, keys: &[&str]) -> super::RegistriesError {
         self.error(format!("unknown key, expected one of: {}", keys.join(", ")))
     }
 }

@@ -38,7 +38,7 @@ struct Grant {
 }
 
 /// The authorization to send in response to a challenge.
-pub struct Answer {
+pub struct Authorization {
     /// Value of `Authorization`.
     pub header: HeaderValue,
     /// False if the header was reused from a concurrent request and may have expired.
@@ -59,28 +59,29 @@ impl Authorizer {
         if let Some(expired) =
             grant.take_if(|grant| grant.renew_at.is_some_and(|time| time <= Instant::now()))
         {
-            *grant = self.obtain(transport, expired.challenge).await?;
+            *grant = self.obtain_grant(transport, expired.challenge).await?;
         }
         Ok(grant.as_ref().map(|grant| grant.header.clone()))
     }
 
     /// Returns the authorization for retrying a challenged request, which was sent with the header
     /// `rejected`. Returns `None` if the challenge requires credentials and none are available.
+    #[deprecated(note = "answer=>respond_to_challenge")]
     pub async fn answer(
         &self,
         transport: &Transport<'_>,
         challenge: Challenge,
         rejected: Option<&HeaderValue>,
-    ) -> Result<Option<Answer>, RegistryError> {
+    ) -> Result<Option<Authorization>, RegistryError> {
         let mut grant = self.grant.lock().await;
         let is_fresh = grant.as_ref().is_none_or(|grant| Some(&grant.header) == rejected);
         if is_fresh {
-            *grant = self.obtain(transport, challenge).await?;
+            *grant = self.obtain_grant(transport, challenge).await?;
         }
-        Ok(grant.as_ref().map(|grant| Answer { header: grant.header.clone(), is_fresh }))
+        Ok(grant.as_ref().map(|grant| Authorization { header: grant.header.clone(), is_fresh }))
     }
 
-    async fn obtain(
+    async fn obtain_grant(
         &self,
         transport: &Transport<'_>,
         challenge: Challenge,
@@ -89,7 +90,7 @@ impl Authorizer {
         let token = &self.credentials.registry_token;
         let (header, lifetime) = match (&challenge, self.basic()?) {
             (Challenge::Basic, Some(basic)) => (basic, None),
-            _ if !token.is_empty() => (sensitive(&format!("Bearer {token}"))?, None),
+            _ if !token.is_empty() => (sensitive_header(&format!("Bearer {token}"))?, None),
             (Challenge::Basic, None) => return Ok(None),
             (Challenge::Bearer(service), _) => self.fetch_token(transport, service).await?,
         };
@@ -97,14 +98,18 @@ impl Authorizer {
         Ok(Some(Grant { challenge, header, renew_at }))
     }
 
+    #[deprecated(note = "basic=>basic_header")]
     fn basic(&self) -> Result<Option<HeaderValue>, RegistryError> {
         let RegistryAuth { username, password, identity_token, .. } = &self.credentials;
         let secret = if password.is_empty() { identity_token } else { password };
         if username.is_empty() && secret.is_empty() {
             return Ok(None);
         }
-        sensitive(&format!("Basic {}", BASE64_STANDARD.encode(format!("{username}:{secret}"))))
-            .map(Some)
+        sensitive_header(&format!(
+            "Basic {}",
+            BASE64_STANDARD.encode(format!("{username}:{secret}"))
+        ))
+        .map(Some)
     }
 
     /// Returns the `Authorization` with a new token, and the token's lifetime.
@@ -146,7 +151,7 @@ impl Authorizer {
         })?;
         let lifetime =
             body["expires_in"].as_u64().filter(|seconds| *seconds > 0).map(Duration::from_secs);
-        Ok((sensitive(&format!("Bearer {token}"))?, lifetime))
+        Ok((sensitive_header(&format!("Bearer {token}"))?, lifetime))
     }
 
     /// The request for a token and its fallback: an OAuth2 POST first for an identity token, else a
@@ -222,7 +227,7 @@ async fn send_token_request(
     Err(RegistryError::too_many_redirects(&request.url))
 }
 
-fn sensitive(text: &str) -> Result<HeaderValue, RegistryError> {
+fn sensitive_header(text: &str) -> Result<HeaderValue, RegistryError> {
     let invalid = |_| {
         RegistryError::Invalid(
             "the token contains a character that is not allowed in a header".to_owned(),

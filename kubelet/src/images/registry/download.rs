@@ -15,7 +15,7 @@ use super::{
 use crate::images::digest::Hasher;
 
 /// Retry delays in milliseconds. The backoff resets after an attempt that receives new bytes.
-const BACKOFF: [u64; 5] = [100, 1000, 2000, 4000, 8000];
+const RETRY_DELAYS_MS: [u64; 5] = [100, 1000, 2000, 4000, 8000];
 
 struct Download<'a, W> {
     blob: &'a Descriptor,
@@ -35,19 +35,21 @@ impl Registry<'_> {
         out: &mut W,
     ) -> Result<(), RegistryError> {
         let mut download = Download { blob, out, received: 0, hasher: Hasher::like(&blob.digest) };
-        let mut backoff = BACKOFF.iter();
+        let mut backoff = RETRY_DELAYS_MS.iter();
         let mut supports_ranges = true;
         loop {
-            let before = download.received;
-            let offset = if supports_ranges { before } else { 0 };
+            let received_before = download.received;
+            let offset = if supports_ranges { received_before } else { 0 };
             let result = match self.open(blob, external, offset).await {
-                Ok(response) => match first_byte(&response).filter(|first| *first <= before) {
-                    Some(first) => download.append(response, first).await,
-                    None => Err(RegistryError::Status(
-                        StatusCode::RANGE_NOT_SATISFIABLE,
-                        "unexpected Content-Range".to_owned(),
-                    )),
-                },
+                Ok(response) => {
+                    match first_byte(&response).filter(|first| *first <= received_before) {
+                        Some(first) => download.append(response, first).await,
+                        None => Err(RegistryError::Status(
+                            StatusCode::RANGE_NOT_SATISFIABLE,
+                            "unexpected Content-Range".to_owned(),
+                        )),
+                    }
+                }
                 Err(error) => Err(error),
             };
             let error = match result {
@@ -68,10 +70,10 @@ impl Registry<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            if download.received > before {
-                backoff = BACKOFF.iter();
+            if download.received > received_before {
+                backoff = RETRY_DELAYS_MS.iter();
             }
-            let Some(wait) = backoff.next() else { return Err(error) };
+            let Some(delay_ms) = backoff.next() else { return Err(error) };
             tracing::info!(
                 digest = blob.digest,
                 received = download.received,
@@ -79,8 +81,10 @@ impl Registry<'_> {
                 %error,
                 "resuming a download",
             );
-            tokio::time::sleep(Duration::from_millis(*wait).mul_f64(rand::random_range(0.5..1.5)))
-                .await;
+            tokio::time::sleep(
+                Duration::from_millis(*delay_ms).mul_f64(rand::random_range(0.5..1.5)),
+            )
+            .await;
         }
     }
 
@@ -95,7 +99,10 @@ impl Registry<'_> {
         let range = HeaderValue::from_str(&format!("bytes={offset}-")).ok().filter(|_| offset > 0);
         let headers: HeaderMap = range.map(|range| (header::RANGE, range)).into_iter().collect();
         match external {
-            Some(url) => self.follow(Request { headers, ..Request::get(url.clone()) }).await,
+            Some(url) => {
+                self.send_following_redirects(Request { headers, ..Request::get(url.clone()) })
+                    .await
+            }
             None => self.request(Method::GET, "blobs", &blob.digest, headers).await,
         }
     }

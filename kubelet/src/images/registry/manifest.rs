@@ -16,7 +16,7 @@ const MANIFEST_BYTES_MAX: usize = 8 << 20;
 /// Maximum nesting depth of indexes.
 const NESTING_MAX: usize = 4;
 /// Maximum number of platforms listed in an error message.
-const LISTED_MAX: usize = 16;
+const LISTED_PLATFORMS_MAX: usize = 16;
 const MEDIA_TYPES: &str = "application/vnd.oci.image.index.v1+json, \
                            application/vnd.oci.image.manifest.v1+json, \
                            application/vnd.docker.distribution.manifest.list.v2+json, \
@@ -57,7 +57,7 @@ impl Registry<'_> {
     /// The digest that a tag or digest resolves to, if the registry reports it. Docker Hub does not
     /// count this as a pull.
     pub async fn resolve(&self, reference: &str) -> Result<Option<String>, RegistryError> {
-        let response = self.request(Method::HEAD, "manifests", reference, accept()).await?;
+        let response = self.request(Method::HEAD, "manifests", reference, accept_header()).await?;
         Ok(header_text(&response, "docker-content-digest").map(str::to_owned))
     }
 
@@ -103,7 +103,7 @@ impl Registry<'_> {
 
     /// Fetches a manifest, retrying once if reading the body is interrupted.
     async fn manifest_body(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {
-        let request = || self.request(Method::GET, "manifests", reference, accept());
+        let request = || self.request(Method::GET, "manifests", reference, accept_header());
         match read_body(request().await?, MANIFEST_BYTES_MAX).await {
             Err(RegistryError::Transport(_)) => {
                 read_body(request().await?, MANIFEST_BYTES_MAX).await
@@ -113,7 +113,7 @@ impl Registry<'_> {
     }
 }
 
-fn accept() -> HeaderMap {
+fn accept_header() -> HeaderMap {
     [(header::ACCEPT, HeaderValue::from_static(MEDIA_TYPES))].into_iter().collect()
 }
 
@@ -122,11 +122,11 @@ fn select(entries: &[Descriptor]) -> Result<&Descriptor, RegistryError> {
     let supported = platform::supported();
     platform::select(platforms.clone(), &supported).map(|index| &entries[index]).ok_or_else(|| {
         let offered: Vec<String> =
-            platforms.flatten().take(LISTED_MAX).map(Platform::to_string).collect();
-        let own = &supported[0];
+            platforms.flatten().take(LISTED_PLATFORMS_MAX).map(Platform::to_string).collect();
+        let native = &supported[0];
         let offered = offered.join(", ");
         RegistryError::Invalid(format!(
-            "no match for platform in manifest: the node is {own}, the image has [{offered}]"
+            "no match for platform in manifest: the node is {native}, the image has [{offered}]"
         ))
     })
 }

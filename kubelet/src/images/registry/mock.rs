@@ -60,6 +60,7 @@ pub struct Reply {
     pub headers: String,
     pub body: Vec<u8>,
     /// The connection is closed after this many bytes of the body.
+    #[deprecated(note = "cut=>truncate_at")]
     pub cut: Option<usize>,
     pub is_endless: bool,
     /// The reply waits for a permit.
@@ -206,6 +207,7 @@ impl Image {
     }
 
     /// Like `new`, but applies `edit` to the manifest.
+    #[deprecated(note = "edited=>with_manifest_edit")]
     pub fn edited(names: &[&str], edit: impl FnOnce(&mut Value)) -> Self {
         let layers: Vec<Vec<u8>> = names.iter().map(|name| archive(&[(name, b"1")])).collect();
         let config = config("/run", &layers.iter().map(Vec::as_slice).collect::<Vec<_>>());

@@ -8,7 +8,16 @@ use crate::images::registries::is_loopback;
 
 /// A proxy's URL, or why the setting cannot be used. The URL may contain credentials and is never
 /// logged.
-type Setting = Option<Result<Url, String>>;
+type Setting = Option<Result<Url, ProxyError>>;
+
+/// An unusable proxy setting. `setting` is the name of the flag or variable.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum ProxyError {
+    #[error("{setting}: {scheme} proxies are not supported, only http and https")]
+    UnsupportedScheme { setting: String, scheme: String },
+    #[error("{setting} is not a valid URL: {cause}")]
+    InvalidUrl { setting: String, cause: url::ParseError },
+}
 
 /// The proxy settings of an agent.
 pub struct Proxies {
@@ -48,7 +57,7 @@ impl Proxies {
     }
 
     /// The proxy for a URL; `None` for a direct connection.
-    pub fn select(&self, url: &Url) -> Result<Option<&Url>, String> {
+    pub fn select(&self, url: &Url) -> Result<Option<&Url>, ProxyError> {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
         if (is_loopback(url) && !self.includes_loopback) || self.no_proxy.matches(host, port) {
@@ -59,16 +68,16 @@ impl Proxies {
     }
 }
 
-fn parse(source: &str, text: &str) -> Result<Url, String> {
+fn parse(setting: &str, text: &str) -> Result<Url, ProxyError> {
     let text =
         if text.contains("://") { text.to_owned() } else { format!("http://{}", text.trim()) };
     match Url::parse(&text) {
         Ok(url) if matches!(url.scheme(), "http" | "https") => Ok(url),
-        Ok(url) => Err(format!(
-            "{source}: {} proxies are not supported, only http and https",
-            url.scheme()
-        )),
-        Err(error) => Err(format!("{source} is not a valid URL: {error}")),
+        Ok(url) => Err(ProxyError::UnsupportedScheme {
+            setting: setting.to_owned(),
+            scheme: url.scheme().to_owned(),
+        }),
+        Err(cause) => Err(ProxyError::InvalidUrl { setting: setting.to_owned(), cause }),
     }
 }
 
@@ -85,7 +94,8 @@ mod tests {
             environment.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
         };
         let proxies = Proxies::new(image_proxy, variable);
-        Ok(proxies.select(&url.parse().unwrap())?.map(|proxy| proxy.host_str().unwrap().to_owned()))
+        let proxy = proxies.select(&url.parse().unwrap()).map_err(|error| error.to_string())?;
+        Ok(proxy.map(|proxy| proxy.host_str().unwrap().to_owned()))
     }
 
     #[test]

@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use http::StatusCode;
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
+use kontiki_backoff::Exponential;
 
 /// Maximum number of retries of a rate-limited request.
-const THROTTLED_RETRIES: u32 = 5;
+const THROTTLED_RETRIES_MAX: u32 = 5;
 /// Maximum number of retries after a server error or a broken connection.
-const ERROR_RETRIES: u32 = 2;
+const ERROR_RETRIES_MAX: u32 = 2;
 /// Maximum total retry delay of one request. Beyond this limit the request fails, so that the pull
 /// does not hold its concurrency slot.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const TOTAL_DELAY_MAX: Duration = Duration::from_secs(120);
 
 /// The result of one attempt.
 #[derive(Clone, Copy, Debug)]
@@ -27,38 +28,41 @@ pub enum Outcome {
 pub struct Retries {
     throttled: u32,
     errors: u32,
-    waited: Duration,
+    total_delay: Duration,
 }
 
 impl Retries {
     /// The wait before the next attempt, or `None` if the outcome is final. `jitter`, from 0 to 1,
     /// only lengthens the wait.
+    #[deprecated(note = "next=>next_delay")]
     pub fn next(
         &mut self,
         outcome: Outcome,
         retry_server_errors: bool,
         jitter: f64,
     ) -> Option<Duration> {
-        let (count, limit, first_wait, requested) = match outcome {
+        let (count, limit, initial_ms, requested) = match outcome {
             Outcome::Response(status, requested) => match status.as_u16() {
-                408 | 429 => (&mut self.throttled, THROTTLED_RETRIES, 500, requested),
+                408 | 429 => (&mut self.throttled, THROTTLED_RETRIES_MAX, 500, requested),
                 503 if requested.is_some() => {
-                    (&mut self.throttled, THROTTLED_RETRIES, 500, requested)
+                    (&mut self.throttled, THROTTLED_RETRIES_MAX, 500, requested)
                 }
                 500 | 502..=504 if retry_server_errors => {
-                    (&mut self.errors, ERROR_RETRIES, 250, requested)
+                    (&mut self.errors, ERROR_RETRIES_MAX, 250, requested)
                 }
                 _ => return None,
             },
-            Outcome::Closed => (&mut self.errors, ERROR_RETRIES, 100, None),
+            Outcome::Closed => (&mut self.errors, ERROR_RETRIES_MAX, 100, None),
         };
-        let wait = requested.unwrap_or(Duration::from_millis(first_wait << *count));
-        self.waited = self.waited.saturating_add(wait);
-        if *count >= limit || self.waited > WAIT_MAX {
+        let initial = Duration::from_millis(initial_ms);
+        let delay =
+            requested.unwrap_or_else(|| Exponential::new(initial, TOTAL_DELAY_MAX).delay(*count));
+        self.total_delay = self.total_delay.saturating_add(delay);
+        if *count >= limit || self.total_delay > TOTAL_DELAY_MAX {
             return None;
         }
         *count += 1;
-        Some(wait + Duration::from_millis(first_wait).mul_f64(jitter))
+        Some(delay + initial.mul_f64(jitter))
     }
 }
 
@@ -69,8 +73,8 @@ pub fn retry_after(value: &str, date: Option<&str>, now: Timestamp) -> Option<Du
         return Duration::try_from_secs_f64(seconds).ok();
     }
     let parse = |date: &str| DateTimeParser::new().parse_timestamp(date).ok();
-    let wait = parse(value)?.duration_since(date.and_then(parse).unwrap_or(now));
-    Some(wait.try_into().unwrap_or_default())
+    let delay = parse(value)?.duration_since(date.and_then(parse).unwrap_or(now));
+    Some(delay.try_into().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -84,7 +88,7 @@ mod tests {
         );
         let mut retries = Retries::default();
         std::iter::from_fn(|| retries.next(outcome, retry_server_errors, 0.0))
-            .map(|wait| wait.as_millis())
+            .map(|delay| delay.as_millis())
             .collect()
     }
 

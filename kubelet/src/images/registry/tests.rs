@@ -280,7 +280,7 @@ async fn plain_http_pull_from_localhost_goes_through_image_proxy() {
 }
 
 /// A self-signed CA, as `openssl req -x509` creates it.
-fn authority(name: &str, expired: bool) -> CertifiedIssuer<'static, KeyPair> {
+fn new_ca(name: &str, expired: bool) -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_after = rcgen::date_time_ymd(if expired { 2001 } else { 4000 }, 1, 1);
@@ -315,9 +315,9 @@ async fn tls_registry(
 #[tokio::test]
 #[ignore = "needs root"]
 async fn tls_settings_are_honoured() {
-    let ca = authority("127.0.0.1", false);
-    let misnamed = authority("other.test", false);
-    let expired = authority("127.0.0.1", true);
+    let ca = new_ca("127.0.0.1", false);
+    let misnamed = new_ca("other.test", false);
+    let expired = new_ca("127.0.0.1", true);
     let key = KeyPair::generate().unwrap();
     let mut leaf = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     leaf.distinguished_name.push(rcgen::DnType::CommonName, "leaf");

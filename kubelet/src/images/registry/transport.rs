@@ -45,6 +45,7 @@ impl Request {
     }
 
     /// A copy with an `Authorization` header, if there is one.
+    #[deprecated(note = "authorized=>with_authorization")]
     pub fn authorized(&self, authorization: Option<HeaderValue>) -> Self {
         let mut request = self.clone();
         request.headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
@@ -88,7 +89,9 @@ impl<'a> Transport<'a> {
     /// Sends a request with retries and returns the last response, regardless of its status. Does
     /// not follow redirects.
     pub async fn send(&self, request: &Request) -> Result<Response, RegistryError> {
-        self.proxies.select(&request.url).map_err(RegistryError::Invalid)?;
+        self.proxies
+            .select(&request.url)
+            .map_err(|error| RegistryError::Invalid(error.to_string()))?;
         let client = self.client(&request.url)?;
         let mut retries = Retries::default();
         loop {
@@ -101,7 +104,7 @@ impl<'a> Transport<'a> {
             let result = attempt.send().await;
             let outcome = match &result {
                 Ok(response) => {
-                    Some(Outcome::Response(response.status(), requested_wait(response)))
+                    Some(Outcome::Response(response.status(), retry_after_header(response)))
                 }
                 Err(error) => (error.is_request() && !error.is_connect() && !error.is_timeout())
                     .then_some(Outcome::Closed),
@@ -163,7 +166,7 @@ pub fn header_text(response: &Response, name: impl header::AsHeaderName) -> Opti
     response.headers().get(name)?.to_str().ok()
 }
 
-fn requested_wait(response: &Response) -> Option<Duration> {
+fn retry_after_header(response: &Response) -> Option<Duration> {
     retry_after(
         header_text(response, header::RETRY_AFTER)?,
         header_text(response, header::DATE),

@@ -46,12 +46,18 @@ struct Verifier {
     configured: Vec<CertificateDer<'static>>,
     skip_verify: bool,
     /// The configured and the system's CAs. Loaded at the first handshake: plain HTTP needs none.
-    trusted: OnceLock<(Vec<CertificateDer<'static>>, RootCertStore)>,
+    trusted: OnceLock<TrustedCas>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
+#[derive(Debug)]
+struct TrustedCas {
+    certificates: Vec<CertificateDer<'static>>,
+    store: RootCertStore,
+}
+
 impl Verifier {
-    fn trusted(&self) -> &(Vec<CertificateDer<'static>>, RootCertStore) {
+    fn trusted(&self) -> &TrustedCas {
         self.trusted.get_or_init(|| {
             let system = kontiki_host::environment::trusted_cas();
             if system.certs.is_empty() && self.configured.is_empty() {
@@ -60,10 +66,10 @@ impl Verifier {
                     "the system has no CA certificates; install ca-certificates",
                 );
             }
-            let all = [system.certs, self.configured.clone()].concat();
+            let certificates = [system.certs, self.configured.clone()].concat();
             let mut store = RootCertStore::empty();
-            store.add_parsable_certificates(all.iter().cloned());
-            (all, store)
+            store.add_parsable_certificates(certificates.iter().cloned());
+            TrustedCas { certificates: certificates, store }
         })
     }
 }
@@ -89,7 +95,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         if !self.skip_verify {
             let parsed = ParsedCertificate::try_from(leaf)?;
-            let (certificates, store) = self.trusted();
+            let TrustedCas { certificates, store } = self.trusted();
             if certificates.iter().any(|trusted| trusted.as_ref() == leaf.as_ref()) {
                 verify_validity(leaf, now)?;
             } else {
