@@ -22,15 +22,16 @@ impl PodRange {
     /// late as possible. The network address, the first host address and the last address are never
     /// allocated.
     #[must_use]
-    fn next(&self, is_taken: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
+    #[deprecated(note = "next=>next_free")]
+    fn next(&self, is_allocated: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
         let size = 1_u128 << self.0.host_bits();
         let usable = 2..size - 1;
-        let start = last.iter().find_map(|last| self.0.place(*last)).map_or(2, |place| place + 1);
+        let start = last.iter().find_map(|last| self.0.place(*last)).map_or(2, |offset| offset + 1);
         let in_order = (start..usable.end).chain(usable.start..start.min(usable.end));
         in_order
-            .filter(|place| usable.contains(place))
-            .filter_map(|place| self.0.address(place))
-            .find(|address| !is_taken(address))
+            .filter(|offset| usable.contains(offset))
+            .filter_map(|offset| self.0.address(offset))
+            .find(|address| !is_allocated(address))
     }
 
     /// Address and prefix of the whole range.
@@ -54,6 +55,7 @@ impl PodRange {
 
 /// Allocated addresses and the sandboxes that own them.
 #[derive(Debug, Default)]
+#[deprecated(note = "Addresses=>IpAllocator")]
 pub struct Addresses {
     owners: BTreeMap<IpAddr, String>,
     /// The most recent allocation.
@@ -63,17 +65,19 @@ pub struct Addresses {
 impl Addresses {
     /// Allocates one address from each range to a sandbox. Returns `None` if any range is
     /// exhausted.
+    #[deprecated(note = "take=>allocate")]
     pub fn take(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
-        let given: Vec<IpAddr> = ranges
+        let allocated: Vec<IpAddr> = ranges
             .iter()
             .map(|range| range.next(|address| self.owners.contains_key(address), &self.last))
             .collect::<Option<_>>()?;
-        self.note(&given, sandbox);
-        self.last.clone_from(&given);
-        Some(given)
+        self.note(&allocated, sandbox);
+        self.last.clone_from(&allocated);
+        Some(allocated)
     }
 
     /// Records existing addresses of a sandbox, for example after a kubelet restart.
+    #[deprecated(note = "note=>mark_allocated")]
     pub fn note(&mut self, addresses: &[IpAddr], sandbox: &str) {
         self.owners.extend(addresses.iter().map(|address| (*address, sandbox.to_owned())));
     }
@@ -99,15 +103,15 @@ mod tests {
         for (range, first) in [("10.244.1.0/29", "10.244.1."), ("fd00::1:0/125", "fd00::1:")] {
             let range = [PodRange::parse(range).unwrap()];
             let mut addresses = Addresses::default();
-            let mut given = Vec::new();
-            while let Some(address) = addresses.take(&range, &format!("s{}", given.len())) {
-                given.extend(address);
+            let mut allocated = Vec::new();
+            while let Some(address) = addresses.take(&range, &format!("s{}", allocated.len())) {
+                allocated.extend(address);
             }
             assert_eq!(
-                given.iter().map(IpAddr::to_string).collect::<Vec<_>>(),
+                allocated.iter().map(IpAddr::to_string).collect::<Vec<_>>(),
                 [2, 3, 4, 5, 6].map(|number| format!("{first}{number}"))
             );
-            let second = given[1];
+            let second = allocated[1];
             addresses.release([second].into_iter(), "s1");
             assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
             // The previous owner releases the address again when it is removed.

@@ -46,35 +46,36 @@ pub fn ruleset(
     load_balancers: Option<LoopbackRange>,
 ) -> String {
     let except = load_balancers.map(|range| format!(" ip daddr != {range}")).unwrap_or_default();
-    let second = if has_v6 {
+    let ipv6_table = if has_v6 {
         table("ip6", ports, "fib daddr type local ip6 daddr != ::1", "")
     } else {
         String::new()
     };
     table("ip", ports, &format!("fib daddr type local ip daddr != {cluster_dns}{except}"), &except)
-        + &second
+        + &ipv6_table
 }
 
 /// Builds the table for one IP family, skipping mappings of the other. `except` is a match that
 /// exempts loopback addresses from being dropped.
-fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) -> String {
-    let is_ours = |address: &IpAddr| address.is_ipv4() == (ip == "ip");
-    let ours = |(pod, port): &&(IpAddr, HostPort)| {
-        is_ours(pod) && port.address.as_ref().is_none_or(is_ours)
+fn table(family: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) -> String {
+    let is_same_family = |address: &IpAddr| address.is_ipv4() == (family == "ip");
+    let is_for_table = |(pod, port): &&(IpAddr, HostPort)| {
+        is_same_family(pod) && port.address.as_ref().is_none_or(is_same_family)
     };
-    let mut sorted: Vec<_> = ports.iter().filter(ours).collect();
+    let mut sorted: Vec<_> = ports.iter().filter(is_for_table).collect();
     // Rules for a specific address precede wildcard rules.
-    let one = |port: &HostPort| port.address.filter(|address| !address.is_unspecified());
-    sorted.sort_by_key(|(pod, port)| (one(port).is_none(), (*port).clone(), *pod));
-    let mut text = format!("table {ip} {TABLE}\ndelete table {ip} {TABLE}\n");
+    let specific_address =
+        |port: &HostPort| port.address.filter(|address| !address.is_unspecified());
+    sorted.sort_by_key(|(pod, port)| (specific_address(port).is_none(), (*port).clone(), *pod));
+    let mut text = format!("table {family} {TABLE}\ndelete table {family} {TABLE}\n");
     // The IPv4 table protects the node's loopback even if all mappings are IPv6.
-    if ports.is_empty() || (sorted.is_empty() && ip != "ip") {
+    if ports.is_empty() || (sorted.is_empty() && family != "ip") {
         return text;
     }
     // Replies to 127.0.0.1 may arrive on a pod's interface (see [`allow_loopback`]), but they are
     // addressed to the gateway until conntrack reverses the NAT. Drop packets addressed directly to
     // loopback, which would reach node-local services.
-    let (from_loopback, to_loopback) = if ip == "ip" {
+    let (from_loopback, to_loopback) = if family == "ip" {
         (
             "ct status dnat ip saddr 127.0.0.0/8 masquerade",
             format!("iifname != lo ip daddr 127.0.0.0/8{except} drop"),
@@ -87,7 +88,9 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
     for (pod, port) in sorted {
         pods.insert(format!("{pod} . {pod}"));
         let HostPort { protocol, host_port, pod_port, .. } = port;
-        let address = one(port).map(|address| format!("{ip} daddr {address} ")).unwrap_or_default();
+        let address = specific_address(port)
+            .map(|address| format!("{family} daddr {address} "))
+            .unwrap_or_default();
         // Writing to a String cannot fail.
         let _ = writeln!(
             rules,
@@ -97,14 +100,14 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
     }
     // Masquerade hairpin traffic from a pod to its own host port.
     let pods = Vec::from_iter(pods).join(", ");
-    let to_itself = if pods.is_empty() {
+    let hairpin = if pods.is_empty() {
         pods
     } else {
-        format!("ct status dnat {ip} saddr . {ip} daddr {{ {pods} }} masquerade")
+        format!("ct status dnat {family} saddr . {family} daddr {{ {pods} }} masquerade")
     };
     let _ = write!(
         text,
-        "table {ip} {TABLE} {{\n  chain ports {{\n\
+        "table {family} {TABLE} {{\n  chain ports {{\n\
          {rules}  }}\n\
          \x20 chain foreign {{\n    type filter hook prerouting priority -300; policy accept;\n    \
          {to_loopback}\n  }}\n\
@@ -113,7 +116,7 @@ fn table(ip: &str, ports: &[(IpAddr, HostPort)], to_node: &str, except: &str) ->
          \x20 chain own {{\n    type nat hook output priority -105; policy accept;\n    {to_node} \
          jump ports\n  }}\n\
          \x20 chain leaving {{\n    type nat hook postrouting priority 95; policy accept;\n\
-         \x20   {from_loopback}\n    {to_itself}\n  }}\n\
+         \x20   {from_loopback}\n    {hairpin}\n  }}\n\
          }}\n"
     );
     text
@@ -212,7 +215,7 @@ mod tests {
     use std::process::Command;
 
     use super::*;
-    use crate::network::pod::tests::{at_a_node, run};
+    use crate::network::pod::tests::{in_node_namespace, run};
 
     const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
 
@@ -274,22 +277,22 @@ mod tests {
         let text = ruleset(&ports.concat(), true, DNS, None);
         let rules: Vec<_> =
             text.lines().map(str::trim).filter(|line| line.contains("dnat to")).collect();
-        let wanted = [
+        let expected = [
             "tcp dport 8080 dnat to 10.244.1.2:80",
             "udp dport 53 dnat to 10.244.1.2:80",
             "ip6 daddr fd00::1 tcp dport 81 dnat to [fd00:1::2]:80",
             "tcp dport 8080 dnat to [fd00:1::2]:80",
         ];
-        assert_eq!(rules, wanted);
+        assert_eq!(rules, expected);
     }
 
     /// Runs in a separate network namespace.
     #[test]
     #[ignore = "needs root"]
     fn nft_accepts_the_ruleset() {
-        let of_v6 = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
-        assert!(of_v6.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{of_v6}");
-        let text = of_v6
+        let ipv6_rules = ruleset(&dual("tcp", Some("fd00::1"), 81), true, DNS, None);
+        assert!(ipv6_rules.contains("iifname != lo ip daddr 127.0.0.0/8 drop"), "{ipv6_rules}");
+        let text = ipv6_rules
             + &ruleset(
                 &[dual("tcp", None, 8080), dual("udp", Some("127.0.0.1"), 53)].concat(),
                 true,
@@ -311,7 +314,7 @@ mod tests {
     #[test]
     #[ignore = "needs root"]
     fn flushed_rules_are_detected() {
-        at_a_node(|_| {
+        in_node_namespace(|_| {
             for flush in ["flush ruleset\n", "flush table ip kontiki-host-ports\n"] {
                 apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
                 assert!(is_installed()?);
@@ -324,7 +327,7 @@ mod tests {
 
     /// Sends a datagram to the node's loopback from the pod and then from the node, then connects
     /// to the host port on loopback.
-    const SPEAK: &str = r#"
+    const PROBE_SCRIPT: &str = r#"
 import ctypes, os, socket, struct, sys
 pod, hardware = sys.argv[1:]
 here = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
@@ -348,21 +351,22 @@ print(heard.recvfrom(9)[1][0], listener.accept()[1][0])"#;
     #[test]
     #[ignore = "needs root"]
     fn host_port_works_on_loopback_without_exposing_loopback_to_the_pod() {
-        at_a_node(|pod| {
+        in_node_namespace(|pod| {
             run("ip link set lo up");
             apply(&ruleset(&[port("tcp", None, 8080)], false, DNS, None))?;
             allow_loopback("veth0123")?;
             let link = run("ip -oneline link show veth0123");
             let hardware =
                 link.split("link/ether ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-            let spoken =
-                Command::new("python3").args(["-c", SPEAK, &pod.to_string(), hardware]).output()?;
-            let printed = String::from_utf8_lossy(&spoken.stdout).trim().to_owned();
+            let probe = Command::new("python3")
+                .args(["-c", PROBE_SCRIPT, &pod.to_string(), hardware])
+                .output()?;
+            let stdout = String::from_utf8_lossy(&probe.stdout).trim().to_owned();
             assert_eq!(
-                printed,
+                stdout,
                 "127.0.0.1 169.254.1.1",
                 "{}",
-                String::from_utf8_lossy(&spoken.stderr)
+                String::from_utf8_lossy(&probe.stderr)
             );
             Ok(())
         });

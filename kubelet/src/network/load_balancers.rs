@@ -39,16 +39,25 @@ pub struct LoopbackRange {
     network: Ipv4Addr,
 }
 
-impl FromStr for LoopbackRange {
-    type Err = String;
+/// Why a text is not a [`LoopbackRange`].
+#[derive(Debug, thiserror::Error)]
+pub enum ParseRangeError {
+    #[error("expected a CIDR such as 127.25.43.0/24")]
+    InvalidCidr,
+    #[error("the range must be inside 127.0.0.0/8 and outside 127.0.0.0/24")]
+    OutOfRange,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        let cidr = Cidr::parse(text).ok_or("expected a CIDR such as 127.25.43.0/24")?;
+impl FromStr for LoopbackRange {
+    type Err = ParseRangeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseRangeError> {
+        let cidr = Cidr::parse(text).ok_or(ParseRangeError::InvalidCidr)?;
         match cidr.network() {
             IpAddr::V4(network) if network.is_loopback() && network.octets()[1..3] != [0, 0] => {
                 Ok(Self { cidr, network })
             }
-            _ => Err("the range must be inside 127.0.0.0/8 and outside 127.0.0.0/24".to_owned()),
+            _ => Err(ParseRangeError::OutOfRange),
         }
     }
 }
@@ -116,7 +125,7 @@ impl LoopbackRange {
     pub async fn route_from_node(self, node_address: Ipv4Addr) {
         let mut last_error = None;
         loop {
-            let set = move || {
+            let install_route = move || {
                 with_netlink(async move |handle| {
                     let route =
                         self.route(index_of(&handle, "lo").await?).pref_source(node_address);
@@ -124,7 +133,7 @@ impl LoopbackRange {
                     Ok(handle.route().add(route).replace().execute().await?)
                 })
             };
-            let error = tokio::task::spawn_blocking(set)
+            let error = tokio::task::spawn_blocking(install_route)
                 .await
                 .ok()
                 .and_then(Result::err)

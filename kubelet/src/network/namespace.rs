@@ -17,6 +17,7 @@ use rtnetlink::{
 
 /// Runs `work` inside the network namespace at `path`, with an async runtime and a netlink
 /// connection that belong to that namespace. Blocks.
+#[deprecated(note = "inside=>run_in_namespace")]
 pub fn inside<T, F>(path: &Path, work: F) -> Result<T>
 where
     T: Send + 'static,
@@ -32,6 +33,7 @@ where
 
 /// Runs blocking work on a temporary thread, so that per-thread state such as the namespace does
 /// not leak.
+#[deprecated(note = "on_thread=>run_on_thread")]
 pub fn on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
@@ -56,6 +58,7 @@ pub fn with_netlink<T, F: AsyncFnOnce(Handle) -> Result<T>>(work: F) -> Result<T
 }
 
 /// Sets an interface up.
+#[deprecated(note = "set_up=>set_link_up")]
 pub async fn set_up(handle: &Handle, name: &str) -> Result<()> {
     let index = index_of(handle, name).await?;
     let message = LinkUnspec::new_with_index(index).up().build();
@@ -63,11 +66,13 @@ pub async fn set_up(handle: &Handle, name: &str) -> Result<()> {
 }
 
 /// Index of an interface.
+#[deprecated(note = "index_of=>get_link_index")]
 pub async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
     find(handle, name).await?.with_context(|| format!("no interface {name}"))
 }
 
 /// The index of an interface, if it exists.
+#[deprecated(note = "find=>find_link_index")]
 pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
     use futures::TryStreamExt;
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
@@ -83,14 +88,16 @@ pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
 const ETHERNET_MTU: u32 = 1500;
 
 /// The MTU of the interface that has the first of `addresses`. Defaults to the Ethernet MTU.
+#[deprecated(note = "mtu_of=>get_link_mtu")]
 pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
     use futures::TryStreamExt;
     let Some(address) = addresses.first() else { return Ok(ETHERNET_MTU) };
-    let mut owners = pin!(handle.address().get().set_address_filter(*address).execute());
-    let Some(owner) = owners.try_next().await.context("find the node's interface")? else {
+    let mut matches = pin!(handle.address().get().set_address_filter(*address).execute());
+    let Some(address_message) = matches.try_next().await.context("find the node's interface")?
+    else {
         return Ok(ETHERNET_MTU);
     };
-    let mut links = pin!(handle.link().get().match_index(owner.header.index).execute());
+    let mut links = pin!(handle.link().get().match_index(address_message.header.index).execute());
     let link = links.try_next().await.context("look up the node's interface")?;
     let mtu =
         link.into_iter().flat_map(|link| link.attributes).find_map(|attribute| match attribute {
@@ -113,8 +120,8 @@ pub async fn set_default_route(handle: &Handle, interface: u32, gateway: IpAddr)
             .output_interface(interface)
             .build(),
     };
-    let set = handle.route().add(route).replace().execute().await;
-    set.with_context(|| format!("set the default route via {gateway}"))
+    let result = handle.route().add(route).replace().execute().await;
+    result.with_context(|| format!("set the default route via {gateway}"))
 }
 
 /// Adds an address to an interface. The caller guarantees that it is unique, so IPv6 duplicate
@@ -124,6 +131,6 @@ pub async fn add_address(handle: &Handle, index: u32, address: IpAddr, prefix: u
     if address.is_ipv6() {
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
     }
-    let added = request.execute().await;
-    added.with_context(|| format!("add the address {address}/{prefix} to an interface"))
+    let result = request.execute().await;
+    result.with_context(|| format!("add the address {address}/{prefix} to an interface"))
 }

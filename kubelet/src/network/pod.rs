@@ -20,8 +20,8 @@ use super::{
 
 /// The link-local gateway address of every pod, per IP family. It is assigned to each host-side
 /// interface and visible only on that link.
-const GATEWAYS: (Ipv4Addr, Ipv6Addr) =
-    (Ipv4Addr::new(169, 254, 1, 1), Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1));
+const GATEWAY_V4: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 1);
+const GATEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 1);
 /// Name of the interface inside the pod.
 pub const INTERFACE: &str = "eth0";
 
@@ -44,17 +44,18 @@ pub struct Connection {
 
 /// The gateway for an address of a pod.
 pub(super) fn gateway(address: IpAddr) -> IpAddr {
-    if address.is_ipv4() { GATEWAYS.0.into() } else { GATEWAYS.1.into() }
+    if address.is_ipv4() { GATEWAY_V4.into() } else { GATEWAY_V6.into() }
 }
 
 /// The prefix length of a single address.
-fn whole(address: IpAddr) -> u8 {
+fn host_prefix_length(address: IpAddr) -> u8 {
     if address.is_ipv4() { 32 } else { 128 }
 }
 
 /// An on-link route to a single address.
-fn on_link(address: IpAddr, interface: u32) -> Result<RouteMessageBuilder<IpAddr>> {
-    let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, whole(address));
+fn on_link_route(address: IpAddr, interface: u32) -> Result<RouteMessageBuilder<IpAddr>> {
+    let route = RouteMessageBuilder::<IpAddr>::new()
+        .destination_prefix(address, host_prefix_length(address));
     let route =
         route.with_context(|| format!("build the route to {address}"))?.output_interface(interface);
     // IPv6 routes have no scope.
@@ -74,18 +75,18 @@ pub fn connect(connection: Connection) -> Result<()> {
         set_up(&handle, "lo").await?;
         let index = index_of(&handle, INTERFACE).await?;
         for address in &connection.addresses {
-            add_address(&handle, index, *address, whole(*address)).await?;
+            add_address(&handle, index, *address, host_prefix_length(*address)).await?;
         }
         set_up(&handle, INTERFACE).await?;
         for gateway in connection.addresses.iter().copied().map(gateway) {
-            let route = on_link(gateway, index)?.build();
+            let route = on_link_route(gateway, index)?.build();
             handle.route().add(route).replace().execute().await.context("route to the gateway")?;
             set_default_route(&handle, index, gateway).await?;
         }
         // The pod is usable without this route, which needs a writable /proc/sys.
         if let Some(range) =
             connection.load_balancers.filter(|_| connection.addresses.iter().any(IpAddr::is_ipv4))
-            && let Err(error) = range.route_from_pod(&handle, INTERFACE, GATEWAYS.0).await
+            && let Err(error) = range.route_from_pod(&handle, INTERFACE, GATEWAY_V4).await
         {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -110,7 +111,7 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
         File::open(&connection.namespace).context("open the pod's network namespace")?;
     // The peer gets a temporary name, to avoid a collision with a node interface before it is
     // moved.
-    let far = format!("p{}", &name[4..]);
+    let peer_name = format!("p{}", &name[4..]);
     // Packets larger than the node's MTU are silently lost wherever ICMP is blocked.
     let mtu = match connection.mtu {
         Some(mtu) => mtu,
@@ -118,11 +119,11 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     };
     handle
         .link()
-        .add(LinkVeth::new(name, &far).mtu(mtu).build())
+        .add(LinkVeth::new(name, &peer_name).mtu(mtu).build())
         .execute()
         .await
         .with_context(|| format!("create {name}"))?;
-    let moved = LinkUnspec::new_with_index(index_of(handle, &far).await?)
+    let moved = LinkUnspec::new_with_index(index_of(handle, &peer_name).await?)
         .name(INTERFACE.to_owned())
         .mtu(mtu);
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
@@ -134,7 +135,7 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     // A pod that sent router advertisements could capture the node's outbound traffic.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"), "0");
     for gateway in connection.addresses.iter().copied().map(gateway) {
-        add_address(handle, index, gateway, whole(gateway)).await?;
+        add_address(handle, index, gateway, host_prefix_length(gateway)).await?;
     }
     set_up(handle, name).await?;
     add_routes(handle, index, &connection.addresses, &connection.node_addresses).await
@@ -150,14 +151,14 @@ async fn add_routes(
 ) -> Result<()> {
     for address in addresses {
         if let Some(node) = node_addresses.iter().find(|node| node.is_ipv4() == address.is_ipv4()) {
-            let route = on_link(*address, interface)?
+            let route = on_link_route(*address, interface)?
                 .pref_source(*node)
                 .context("set the route's source address")?;
             if handle.route().add(route.build()).replace().execute().await.is_ok() {
                 continue;
             }
         }
-        let route = on_link(*address, interface)?.build();
+        let route = on_link_route(*address, interface)?.build();
         handle.route().add(route).replace().execute().await.context("route to the pod")?;
     }
     Ok(())
@@ -171,17 +172,17 @@ pub fn restore_routes(
 ) -> Result<()> {
     on_thread(move || {
         with_netlink(async move |handle| {
-            let mut done = Ok(());
+            let mut result = Ok(());
             for (sandbox, addresses) in sandboxes {
                 let name = host_interface(&sandbox);
                 let Some(interface) = find(&handle, &name).await? else { continue };
-                let led = add_routes(&handle, interface, &addresses, &node_addresses).await;
+                let routed = add_routes(&handle, interface, &addresses, &node_addresses).await;
                 // Ignore the error if the sandbox has stopped and its interface is gone.
-                if led.is_err() && find(&handle, &name).await?.is_some() {
-                    done = done.and(led);
+                if routed.is_err() && find(&handle, &name).await?.is_some() {
+                    result = result.and(routed);
                 }
             }
-            done
+            result
         })
     })
 }
@@ -223,9 +224,9 @@ pub(super) mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Runs `look` in the network namespace of a simulated node with one pod, passing the pod's
+    /// Runs `inspect` in the network namespace of a simulated node with one pod, passing the pod's
     /// PID. Requires root.
-    pub fn at_a_node(look: impl FnOnce(u32) -> Result<()> + Send + 'static) {
+    pub fn in_node_namespace(inspect: impl FnOnce(u32) -> Result<()> + Send + 'static) {
         // The network namespace is destroyed when the thread exits.
         on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -244,10 +245,10 @@ pub(super) mod tests {
                 load_balancers: None,
                 mtu: None,
             })?;
-            let seen = look(pod.id());
+            let observed = inspect(pod.id());
             pod.kill()?;
             pod.wait()?;
-            seen
+            observed
         })
         .unwrap();
     }
@@ -255,7 +256,7 @@ pub(super) mod tests {
     #[test]
     #[ignore = "needs root"]
     fn pod_inherits_the_node_mtu() {
-        at_a_node(|pod| {
+        in_node_namespace(|pod| {
             let inside = run(&format!("nsenter --net=/proc/{pod}/ns/net ip link show eth0"));
             let output =
                 run("cat /proc/sys/net/ipv6/conf/veth0123/accept_ra 2> /dev/null || echo 0");
@@ -271,16 +272,20 @@ pub(super) mod tests {
     #[test]
     #[ignore = "needs root"]
     fn pod_routes_are_restored_after_the_node_loses_its_address() {
-        at_a_node(|_| {
-            let way = || run("ip route show 10.244.1.2");
+        in_node_namespace(|_| {
+            let route = || run("ip route show 10.244.1.2");
             let sandboxes = || vec![("0123".to_owned(), vec![IpAddr::from([10, 244, 1, 2])])];
             run("ip address delete 10.0.0.1/24 dev near");
-            assert_eq!(way(), "", "the kernel has taken it along");
+            assert_eq!(route(), "", "the kernel has taken it along");
             restore_routes(sandboxes(), vec!["10.0.0.1".parse()?])?;
-            assert!(way().contains("dev veth0123"), "{}", way());
+            assert!(route().contains("dev veth0123"), "{}", route());
             run("ip address add 10.0.0.1/24 dev near");
             restore_routes(sandboxes(), vec!["10.0.0.1".parse()?])?;
-            assert!(way().contains("dev veth0123") && way().contains("src 10.0.0.1"), "{}", way());
+            assert!(
+                route().contains("dev veth0123") && route().contains("src 10.0.0.1"),
+                "{}",
+                route()
+            );
             Ok(())
         });
     }

@@ -25,50 +25,51 @@ impl ResolvConf {
     /// because it makes all lookups fail with the resolvers of some images.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let mut found = Self::default();
+        let mut conf = Self::default();
         for line in text.lines() {
-            let mut words = line.split_whitespace();
-            match words.next() {
-                Some("nameserver") => found.servers.extend(words.next().map(str::to_owned)),
+            let mut fields = line.split_whitespace();
+            match fields.next() {
+                Some("nameserver") => conf.servers.extend(fields.next().map(str::to_owned)),
                 Some("search") => {
-                    let domains = words
+                    let domains = fields
                         .map(|domain| domain.trim_end_matches('.'))
                         .filter(|domain| !domain.is_empty());
-                    found.searches = domains.map(str::to_owned).collect();
+                    conf.searches = domains.map(str::to_owned).collect();
                 }
-                Some("options") => found.options.extend(words.map(str::to_owned)),
+                Some("options") => conf.options.extend(fields.map(str::to_owned)),
                 _ => {}
             }
         }
-        found
+        conf
     }
 
     /// The search domains and nameservers, deduplicated and truncated to the resolver limits.
-    fn fitting(&self) -> (Vec<&str>, Vec<&str>) {
-        let mut searches: Vec<&str> = once(&self.searches).take(SEARCHES_MAX).collect();
+    fn within_limits(&self) -> (Vec<&str>, Vec<&str>) {
+        let mut searches: Vec<&str> = deduplicate(&self.searches).take(SEARCHES_MAX).collect();
         searches.retain(|domain| domain.len() <= SEARCH_DOMAIN_LEN_MAX);
         while searches.iter().map(|domain| domain.len() + 1).sum::<usize>()
             > SEARCH_LIST_LEN_MAX + 1
         {
             searches.pop();
         }
-        (searches, once(&self.servers).take(SERVERS_MAX).collect())
+        (searches, deduplicate(&self.servers).take(SERVERS_MAX).collect())
     }
 
     /// The Kubernetes warning messages for entries dropped because of the limits.
     #[must_use]
+    #[deprecated(note = "omissions=>truncation_warnings")]
     pub fn omissions(&self) -> Vec<String> {
-        let (searches, servers) = self.fitting();
+        let (searches, servers) = self.within_limits();
         let mut warnings = Vec::new();
-        if once(&self.servers).count() > servers.len() {
-            let what = "Nameserver limits were exceeded, some nameservers have been omitted, the \
-                        applied nameserver line is";
-            warnings.push(format!("{what}: {}", servers.join(" ")));
+        if deduplicate(&self.servers).count() > servers.len() {
+            let message = "Nameserver limits were exceeded, some nameservers have been omitted, \
+                           the applied nameserver line is";
+            warnings.push(format!("{message}: {}", servers.join(" ")));
         }
-        if once(&self.searches).count() > searches.len() {
-            let what = "Search Line limits were exceeded, some search paths have been omitted, \
+        if deduplicate(&self.searches).count() > searches.len() {
+            let message = "Search Line limits were exceeded, some search paths have been omitted, \
                         the applied search line is";
-            warnings.push(format!("{what}: {}", searches.join(" ")));
+            warnings.push(format!("{message}: {}", searches.join(" ")));
         }
         warnings
     }
@@ -76,16 +77,16 @@ impl ResolvConf {
     /// Whether there are nameservers and all are loopback addresses, which pods cannot reach.
     #[must_use]
     pub fn is_loopback_only(&self) -> bool {
-        let is_own =
+        let is_loopback =
             |server: &String| server.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-        !self.servers.is_empty() && self.servers.iter().all(is_own)
+        !self.servers.is_empty() && self.servers.iter().all(is_loopback)
     }
 }
 
 /// Renders the file, without duplicates or entries beyond the resolver limits.
 impl std::fmt::Display for ResolvConf {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (searches, servers) = self.fitting();
+        let (searches, servers) = self.within_limits();
         if !searches.is_empty() {
             writeln!(formatter, "search {}", searches.join(" "))?;
         }
@@ -98,12 +99,12 @@ impl std::fmt::Display for ResolvConf {
 }
 
 /// Removes duplicates, keeping the first occurrence.
-fn once(words: &[String]) -> impl Iterator<Item = &str> {
-    words
+fn deduplicate(items: &[String]) -> impl Iterator<Item = &str> {
+    items
         .iter()
         .enumerate()
-        .filter(|(index, word)| !words[..*index].contains(word))
-        .map(|(_, word)| word.as_str())
+        .filter(|(index, item)| !items[..*index].contains(item))
+        .map(|(_, item)| item.as_str())
 }
 
 #[cfg(test)]
@@ -112,10 +113,10 @@ mod tests {
 
     #[test]
     fn systemd_resolved_stub_is_detected_as_loopback_only() {
-        let own = ResolvConf::parse(
+        let local = ResolvConf::parse(
             "# by systemd\nnameserver 127.0.0.53\noptions edns0 trust-ad\nsearch .\n",
         );
-        assert!(own.is_loopback_only() && own.searches.is_empty());
+        assert!(local.is_loopback_only() && local.searches.is_empty());
         let others = ResolvConf::parse(
             "search old.example\n\
              \tnameserver 10.0.0.2 # one\n\
@@ -132,11 +133,11 @@ mod tests {
 
     #[test]
     fn output_is_deduplicated_and_truncated_to_resolver_limits() {
-        let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let items = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let mut file = ResolvConf {
-            servers: words("1 2 1 3 4"),
-            searches: words("a b a ."),
-            options: words("ndots:5"),
+            servers: items("1 2 1 3 4"),
+            searches: items("a b a ."),
+            options: items("ndots:5"),
         };
         assert_eq!(
             file.to_string(),

@@ -11,22 +11,25 @@ use std::{
 const TABLE: &str = "/proc/thread-self/net/route";
 
 /// A route's destination: network address and prefix length.
+#[deprecated(note = "Range=>Destination")]
 pub type Range = (IpAddr, u8);
 
-/// Whether the route to any of the IPv4 ranges in `wanted` is missing. Blocks briefly.
-pub fn lacks(wanted: impl IntoIterator<Item = Range>) -> bool {
+/// Whether the route to any of the IPv4 ranges in `expected` is missing. Blocks briefly.
+#[deprecated(note = "lacks=>is_any_missing")]
+pub fn lacks(expected: impl IntoIterator<Item = Range>) -> bool {
     let Ok(text) = fs::read_to_string(TABLE) else { return false };
-    let held = ranges(&text);
-    wanted.into_iter().any(|range| range.0.is_ipv4() && !held.contains(&range))
+    let installed = parse_destinations(&text);
+    expected.into_iter().any(|range| range.0.is_ipv4() && !installed.contains(&range))
 }
 
 /// Parses the table. Addresses and masks are hexadecimal numbers in native byte order.
-fn ranges(text: &str) -> BTreeSet<Range> {
-    let number = |word: Option<&&str>| u32::from_str_radix(word?, 16).ok().map(u32::to_ne_bytes);
+fn parse_destinations(text: &str) -> BTreeSet<Range> {
+    let parse_hex =
+        |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::to_ne_bytes);
     let range = |line: &str| {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let prefix = u32::from_ne_bytes(number(words.get(7))?).count_ones();
-        Some((Ipv4Addr::from(number(words.get(1))?).into(), u8::try_from(prefix).ok()?))
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let prefix = u32::from_ne_bytes(parse_hex(fields.get(7))?).count_ones();
+        Some((Ipv4Addr::from(parse_hex(fields.get(1))?).into(), u8::try_from(prefix).ok()?))
     };
     text.lines().filter_map(range).collect()
 }
@@ -37,9 +40,9 @@ mod tests {
 
     #[test]
     fn proc_net_route_is_parsed() {
-        let word = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
+        let field = |bytes: [u8; 4]| format!("{:08X}", u32::from_ne_bytes(bytes));
         let line = |interface: &str, address, mask| {
-            format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", word(address), word(mask))
+            format!("{interface}\t{}\t0\t1\t0\t0\t0\t{}\t0\t0\t0\n", field(address), field(mask))
         };
         let text =
             "Iface\tDestination\tGateway \tFlags\tRefCnt\tUse\tMetric\tMask\t\tMTU\tWindow\tIRTT\n"
@@ -47,10 +50,10 @@ mod tests {
                 + &line("eth0", [0; 4], [0; 4])
                 + &line("*", [10, 244, 1, 0], [255, 255, 255, 0])
                 + &line("veth0", [10, 244, 1, 2], [255; 4]);
-        let found: Vec<_> = ranges(&text)
+        let parsed: Vec<_> = parse_destinations(&text)
             .into_iter()
             .map(|(address, prefix)| format!("{address}/{prefix}"))
             .collect();
-        assert_eq!(found, ["0.0.0.0/0", "10.244.1.0/24", "10.244.1.2/32"]);
+        assert_eq!(parsed, ["0.0.0.0/0", "10.244.1.0/24", "10.244.1.2/32"]);
     }
 }

@@ -6,11 +6,11 @@ use crate::runtime::{Network, Traffic};
 
 /// Parses `/proc/net/dev` into counters by interface name.
 pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
-    let one = |line: &'a str| {
-        let (name, numbers) = line.split_once(':')?;
-        let numbers: Vec<u64> =
-            numbers.split_whitespace().filter_map(|number| number.parse().ok()).collect();
-        let traffic = |from: usize| match numbers.get(from..from + 4)? {
+    let parse_line = |line: &'a str| {
+        let (name, counters) = line.split_once(':')?;
+        let counters: Vec<u64> =
+            counters.split_whitespace().filter_map(|number| number.parse().ok()).collect();
+        let traffic = |offset: usize| match counters.get(offset..offset + 4)? {
             [bytes, packets, errors, dropped] => Some(Traffic {
                 bytes: *bytes,
                 packets: *packets,
@@ -21,11 +21,11 @@ pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
         };
         Some((name.trim(), Network { received: traffic(0)?, sent: traffic(8)? }))
     };
-    text.lines().filter_map(one).collect()
+    text.lines().filter_map(parse_line).collect()
 }
 
 /// Like [`parse_counters`], without the loopback and the interfaces of pods.
-pub fn of_node(text: &str) -> Vec<(&str, Network)> {
+pub fn parse_node_counters(text: &str) -> Vec<(&str, Network)> {
     parse_counters(text)
         .into_iter()
         .filter(|(name, _)| *name != "lo" && !name.starts_with("veth"))
@@ -42,8 +42,8 @@ mod tests {
                     eth0: 100 9 1 3 0 0 0 0 200 8 2 4 0 0 0 0\n";
         let received = Traffic { bytes: 100, packets: 9, errors: 1, dropped: 3 };
         let sent = Traffic { bytes: 200, packets: 8, errors: 2, dropped: 4 };
-        let found = parse_counters(text);
-        assert_eq!(found.get("eth0"), Some(&Network { received, sent }));
-        assert_eq!(found.into_keys().collect::<Vec<_>>(), ["eth0", "lo"]);
+        let parsed = parse_counters(text);
+        assert_eq!(parsed.get("eth0"), Some(&Network { received, sent }));
+        assert_eq!(parsed.into_keys().collect::<Vec<_>>(), ["eth0", "lo"]);
     }
 }

@@ -28,13 +28,13 @@ pub const NAME: &str = "kontiki-pods";
 /// The tunnel's UDP port.
 pub const PORT: u16 = 4790;
 /// The VXLAN network identifier.
-const NUMBER: u64 = 1;
+const VNI: u64 = 1;
 
 /// The configuration of the local tunnel endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalEndpoint {
     /// Addresses of this node.
-    pub own: Vec<IpAddr>,
+    pub addresses: Vec<IpAddr>,
     /// Source addresses for traffic from the node to remote pods, so that replies also use the
     /// tunnel.
     pub sources: Vec<IpAddr>,
@@ -46,22 +46,24 @@ pub struct LocalEndpoint {
 
 impl LocalEndpoint {
     /// The source address for tunnel packets to `node`, whose firewall accepts only node addresses.
-    fn own(&self, node: IpAddr) -> Option<IpAddr> {
-        self.own.iter().copied().find(|own| own.is_ipv4() == node.is_ipv4())
+    fn source_address(&self, node: IpAddr) -> Option<IpAddr> {
+        self.addresses.iter().copied().find(|source| source.is_ipv4() == node.is_ipv4())
     }
 
     /// Whether a tunnel is needed: the kernel rejected `node` as an off-link gateway, but it is
     /// routable. False while this node's address is missing, for example during a change, because
     /// every node is then off-link.
-    pub fn is_needed(&self, refusal: &rtnetlink::Error, node: IpAddr) -> bool {
-        let (rtnetlink::Error::NetlinkError(error), Some(own)) = (refusal, self.own(node)) else {
+    pub fn needs_tunnel(&self, route_error: &rtnetlink::Error, node: IpAddr) -> bool {
+        let (rtnetlink::Error::NetlinkError(error), Some(source)) =
+            (route_error, self.source_address(node))
+        else {
             return false;
         };
-        let is_no_neighbour =
+        let is_off_link =
             [-nix::libc::ENETUNREACH, -nix::libc::EHOSTUNREACH].contains(&error.raw_code());
         // Connecting a UDP socket only looks up the route and sends nothing.
-        is_no_neighbour
-            && UdpSocket::bind((own, 0)).and_then(|socket| socket.connect((node, PORT))).is_ok()
+        is_off_link
+            && UdpSocket::bind((source, 0)).and_then(|socket| socket.connect((node, PORT))).is_ok()
     }
 }
 
@@ -73,20 +75,20 @@ pub fn link() -> LinkMessage {
 /// Adds VXLAN encapsulation to a route, with `node` as the remote endpoint.
 pub fn encapsulate(
     route: RouteMessageBuilder<IpAddr>,
-    end: &LocalEndpoint,
+    endpoint: &LocalEndpoint,
     node: IpAddr,
 ) -> Result<RouteMessageBuilder<IpAddr>> {
-    Ok(match (end.own(node), node) {
-        (Some(IpAddr::V4(own)), IpAddr::V4(node)) => route.encap_ip(vec![
-            RouteIpTunnel::Id(NUMBER),
+    Ok(match (endpoint.source_address(node), node) {
+        (Some(IpAddr::V4(source)), IpAddr::V4(node)) => route.encap_ip(vec![
+            RouteIpTunnel::Id(VNI),
             RouteIpTunnel::Destination(node),
-            RouteIpTunnel::Source(own),
+            RouteIpTunnel::Source(source),
         ]),
-        (Some(IpAddr::V6(own)), IpAddr::V6(node)) => {
+        (Some(IpAddr::V6(source)), IpAddr::V6(node)) => {
             route.encap_ip6(vec![
-                RouteIp6Tunnel::Id(NUMBER),
+                RouteIp6Tunnel::Id(VNI),
                 RouteIp6Tunnel::Destination(node),
-                RouteIp6Tunnel::Source(own),
+                RouteIp6Tunnel::Source(source),
                 // IPv6 drops UDP datagrams without a checksum.
                 RouteIp6Tunnel::Flags(RouteIp6TunnelFlags::Checksum),
             ])
@@ -98,27 +100,34 @@ pub fn encapsulate(
 /// Builds the nftables table that accepts VXLAN traffic only from `nodes`, and masquerades this
 /// node's traffic to an address that remote pods can reply to. It also clamps the TCP MSS of pods
 /// whose MTU is larger than the tunnel's. Pure.
-pub(super) fn guard(nodes: &[IpAddr]) -> String {
+pub(super) fn firewall_rules(nodes: &[IpAddr]) -> String {
     // A packet that a Service has DNATed can have a node's source address although a pod sent it.
-    let led = format!("udp dport {PORT} ct status dnat");
-    let mut arriving = format!("    {led} drop\n");
-    let mut passing = String::new();
+    let dnat_match = format!("udp dport {PORT} ct status dnat");
+    let mut input_rules = format!("    {dnat_match} drop\n");
+    let mut prerouting_rules = String::new();
     for (ip, family, is_v4) in [("ip", "ipv4", true), ("ip6", "ipv6", false)] {
-        let own: Vec<String> =
+        let node_set: Vec<String> =
             nodes.iter().filter(|node| node.is_ipv4() == is_v4).map(ToString::to_string).collect();
-        let own = own.join(", ");
+        let node_set = node_set.join(", ");
         // Writing to a String cannot fail.
-        if own.is_empty() {
-            let _ = writeln!(arriving, "    udp dport {PORT} meta nfproto {family} drop");
+        if node_set.is_empty() {
+            let _ = writeln!(input_rules, "    udp dport {PORT} meta nfproto {family} drop");
         } else {
-            let _ = writeln!(arriving, "    udp dport {PORT} {ip} saddr != {{ {own} }} drop");
+            let _ =
+                writeln!(input_rules, "    udp dport {PORT} {ip} saddr != {{ {node_set} }} drop");
             // Forward another node's tunnel packets only if they pass a reverse path check, because
             // a pod can spoof its source address.
-            let elsewhere =
-                format!("udp dport {PORT} {ip} daddr {{ {own} }} fib daddr type != local");
-            let _ = writeln!(passing, "    {led} {ip} daddr {{ {own} }} drop");
-            let _ = writeln!(passing, "    {elsewhere} {ip} saddr != {{ {own} }} drop");
-            let _ = writeln!(passing, "    {elsewhere} fib saddr . iif oif missing drop");
+            let forwarded_match =
+                format!("udp dport {PORT} {ip} daddr {{ {node_set} }} fib daddr type != local");
+            let _ = writeln!(prerouting_rules, "    {dnat_match} {ip} daddr {{ {node_set} }} drop");
+            let _ = writeln!(
+                prerouting_rules,
+                "    {forwarded_match} {ip} saddr != {{ {node_set} }} drop"
+            );
+            let _ = writeln!(
+                prerouting_rules,
+                "    {forwarded_match} fib saddr . iif oif missing drop"
+            );
         }
     }
     let tunnels = format!("{{ {NAME}, {} }}", wireguard::NAME);
@@ -128,9 +137,9 @@ pub(super) fn guard(nodes: &[IpAddr]) -> String {
          delete table inet {NAME}\n\
          table inet {NAME} {{\n\
          \x20 chain arriving {{\n    type filter hook input priority -5; policy accept;\n\
-         {arriving}  }}\n\
+         {input_rules}  }}\n\
          \x20 chain passing {{\n    type filter hook prerouting priority -5; policy accept;\n\
-         {passing}  }}\n\
+         {prerouting_rules}  }}\n\
          \x20 chain clamp {{\n    type filter hook forward priority mangle; policy accept;\n\
          \x20   iifname {tunnels} {clamp}\n    oifname {tunnels} {clamp}\n  }}\n\
          \x20 chain leaving {{\n    type nat hook postrouting priority 90; policy accept;\n\
@@ -146,10 +155,10 @@ mod tests {
 
     #[test]
     fn firewall_accepts_vxlan_only_from_nodes() {
-        let of = |nodes: &[&str]| {
-            guard(&nodes.iter().map(|node| node.parse().unwrap()).collect::<Vec<_>>())
+        let rules_for = |nodes: &[&str]| {
+            firewall_rules(&nodes.iter().map(|node| node.parse().unwrap()).collect::<Vec<_>>())
         };
-        let four = of(&["10.1.0.5", "10.2.0.5"]);
+        let ipv4_only = rules_for(&["10.1.0.5", "10.2.0.5"]);
         for rule in [
             "udp dport 4790 ct status dnat drop",
             "udp dport 4790 ct status dnat ip daddr { 10.1.0.5, 10.2.0.5 } drop",
@@ -160,12 +169,12 @@ mod tests {
             "udp dport 4790 ip daddr { 10.1.0.5, 10.2.0.5 } fib daddr type != local fib saddr . \
              iif oif missing drop",
         ] {
-            assert!(four.contains(rule), "{four}");
+            assert!(ipv4_only.contains(rule), "{ipv4_only}");
         }
-        let both = of(&["10.1.0.5", "fd00::5"]);
+        let dual_stack = rules_for(&["10.1.0.5", "fd00::5"]);
         assert!(
-            both.contains("ip6 saddr != { fd00::5 } drop") && !both.contains("nfproto"),
-            "{both}"
+            dual_stack.contains("ip6 saddr != { fd00::5 } drop") && !dual_stack.contains("nfproto"),
+            "{dual_stack}"
         );
     }
 }

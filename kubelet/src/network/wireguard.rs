@@ -68,7 +68,7 @@ pub async fn initialize() -> Result<String> {
 /// Replaces the interface's peers with `peers`. Skips peers whose settings are the same in
 /// `applied`.
 pub async fn set_peers(peers: &Peers, applied: &Peers) -> Result<()> {
-    let listed = get()
+    let current_peers = get()
         .await?
         .into_iter()
         .flat_map(|attribute| if let Attribute::Peers(peers) = attribute { peers } else { vec![] });
@@ -79,14 +79,14 @@ pub async fn set_peers(peers: &Peers, applied: &Peers) -> Result<()> {
             WireguardPeer(vec![attribute, PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)])
         })
     };
-    let mut changes: Vec<_> = listed.flat_map(|peer| peer.0).filter_map(removal).collect();
+    let mut changes: Vec<_> = current_peers.flat_map(|peer| peer.0).filter_map(removal).collect();
     for (key, routes) in peers.iter().filter(|(key, routes)| applied.get(*key) != Some(routes)) {
         changes.push(WireguardPeer(vec![
             PeerAttribute::PublicKey(*key),
             PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
             PeerAttribute::Endpoint((routes[0].1, PORT).into()),
             PeerAttribute::AllowedIps(
-                routes.iter().map(|(range, _)| allowed(range.network())).collect(),
+                routes.iter().map(|(range, _)| allowed_ip(range.network())).collect(),
             ),
         ]));
     }
@@ -96,7 +96,7 @@ pub async fn set_peers(peers: &Peers, applied: &Peers) -> Result<()> {
     Ok(())
 }
 
-fn allowed((network, prefix): (IpAddr, u8)) -> WireguardAllowedIp {
+fn allowed_ip((network, prefix): (IpAddr, u8)) -> WireguardAllowedIp {
     let family = if network.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
     WireguardAllowedIp(vec![
         Allowed::Family(family),

@@ -99,15 +99,15 @@ impl Attachment {
         let mut deleted = self.deleted.clone();
         let mut outcome = Ok(());
         let previous = self.result.as_ref().filter(|_| self.network.version >= Version::CHECK);
-        for (position, plugin) in self.network.plugins.iter().enumerate().rev() {
-            if deleted.contains(&position) {
+        for (index, plugin) in self.network.plugins.iter().enumerate().rev() {
+            if deleted.contains(&index) {
                 continue;
             }
             match invocation
                 .run(plugin.kind(), &self.network.input(plugin, &self.runtime_config, previous))
                 .await
             {
-                Ok(_) => deleted.extend([position]),
+                Ok(_) => deleted.extend([index]),
                 Err(error) => outcome = outcome.and(Err(error)),
             }
         }

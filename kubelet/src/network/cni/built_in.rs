@@ -57,11 +57,11 @@ pub fn withdraw(directory: &Path) -> Result<Option<PathBuf>> {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(None)
         }
-        Ok(found) if found == contents().as_bytes() => remove_if_exists(&path).map(|()| None),
+        Ok(existing) if existing == contents().as_bytes() => remove_if_exists(&path).map(|()| None),
         _ => {
-            let kept = path.with_extension("disabled");
-            fs::rename(&path, &kept).with_context(|| format!("rename {}", path.display()))?;
-            Ok(Some(kept))
+            let disabled = path.with_extension("disabled");
+            fs::rename(&path, &disabled).with_context(|| format!("rename {}", path.display()))?;
+            Ok(Some(disabled))
         }
     }
 }

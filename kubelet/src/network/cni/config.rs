@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-const SUPPORTED: [Version; 5] =
+const SUPPORTED_VERSIONS: [Version; 5] =
     [Version(0, 3, 0), Version(0, 3, 1), Version::CHECK, Version(1, 0, 0), Version::STATUS];
 
 /// A version of the CNI specification.
@@ -116,24 +116,26 @@ impl Network {
             "\"name\" must be letters, digits, '_', '.' and '-', starting with a letter or digit; \
              it is {name:?}"
         );
-        let listed: Vec<String> = header
+        let declared_versions: Vec<String> = header
             .cni_version
             .into_iter()
             .chain(header.cni_versions.into_iter().flatten())
             .collect();
-        let version = SUPPORTED
+        let version = SUPPORTED_VERSIONS
             .into_iter()
-            .rfind(|version| listed.contains(&version.to_string()))
+            .rfind(|version| declared_versions.contains(&version.to_string()))
             .with_context(|| {
                 format!(
-                    "\"cniVersion\" must be one of {}; it is {listed:?}",
-                    SUPPORTED.map(|version| version.to_string()).join(", ")
+                    "\"cniVersion\" must be one of {}; it is {declared_versions:?}",
+                    SUPPORTED_VERSIONS.map(|version| version.to_string()).join(", ")
                 )
             })?;
         let is_single = header.plugins.is_none() && document.get("type").is_some();
         let inlined = if is_single { vec![document] } else { header.plugins.unwrap_or_default() };
         let mut plugins = inlined.into_iter().map(Plugin::new).collect::<Result<Vec<_>>>()?;
-        if !is_single && !boolean("loadOnlyInlinedPlugins", &header.load_only_inlined_plugins)? {
+        if !is_single
+            && !parse_boolean("loadOnlyInlinedPlugins", &header.load_only_inlined_plugins)?
+        {
             for path in files(&directory.join(&name), &["conf"])? {
                 plugins.push(
                     read_json(&path)
@@ -146,7 +148,7 @@ impl Network {
         Ok(Self {
             name,
             version,
-            disable_check: boolean("disableCheck", &header.disable_check)?,
+            disable_check: parse_boolean("disableCheck", &header.disable_check)?,
             plugins,
         })
     }
@@ -180,7 +182,7 @@ impl Network {
 
 /// Parses a boolean field. Also accepts strings, which CNI specification 0.4.0 uses for these
 /// fields.
-fn boolean(name: &str, value: &Value) -> Result<bool> {
+fn parse_boolean(name: &str, value: &Value) -> Result<bool> {
     match value {
         Value::Null => Ok(false),
         Value::Bool(value) => Ok(*value),
@@ -201,7 +203,8 @@ fn files(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>> {
         entries => entries.with_context(|| format!("read {}", directory.display()))?,
     };
     let has_extension = |path: &PathBuf| {
-        path.extension().is_some_and(|found| extensions.iter().any(|known| found == *known))
+        path.extension()
+            .is_some_and(|extension| extensions.iter().any(|expected| extension == *expected))
     };
     let mut paths: Vec<_> = entries
         .flatten()

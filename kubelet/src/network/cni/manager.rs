@@ -11,9 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use futures::StreamExt;
 use jiff::Timestamp;
+use kontiki_backoff::Exponential;
 use kontiki_client::events::{EventType, ObjectReference, Recorder};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -34,14 +35,16 @@ use crate::{
 };
 
 const CHECK_PERIOD: Duration = Duration::from_secs(300);
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// The delays between failed DEL attempts.
+const DELETE_BACKOFF: Exponential =
+    Exponential::new(Duration::from_secs(1), Duration::from_secs(300));
 /// An attachment is dropped when DEL has failed for this many seconds.
-const RETRY_SECONDS_MAX: i64 = 24 * 60 * 60;
+const DELETE_RETRY_SECONDS_MAX: i64 = 24 * 60 * 60;
 /// How many attachments are deleted at a time in the background.
 const CONCURRENT_RETRIES: usize = 4;
 
 /// The outcome of a successful ADD.
+#[deprecated(note = "Added=>AddResult")]
 pub struct Added {
     /// One address, or one of each family with IPv4 first.
     pub addresses: Vec<IpAddr>,
@@ -121,7 +124,7 @@ impl Manager {
         pod: &SandboxConfig,
         load_balancers: Option<LoopbackRange>,
     ) -> Result<Added> {
-        let network = watcher.network().map_err(|reason| anyhow!(reason))?;
+        let network = watcher.network()?;
         let result = self.attach(watcher, &network, (id, pid), pod, None).await?;
         if let Some((range, gateway)) = load_balancers.zip(result::gateway(&result)) {
             let path = netns::path(id);
@@ -145,6 +148,7 @@ impl Manager {
 
     /// Like [`Self::add`], for the plugins appended to the built-in network, which has connected
     /// the sandbox with `addresses`. Returns whether a plugin forwards the pod's host ports.
+    #[deprecated(note = "chain=>add_chained")]
     pub async fn chain(
         &self,
         watcher: &Watcher,
@@ -184,7 +188,7 @@ impl Manager {
             pod: reference(pod),
             network: network.clone(),
             bin_dirs: watcher.options.bin_dirs.clone(),
-            runtime_config: runtime_config::of(network, pod, &ranges)?,
+            runtime_config: runtime_config::build(network, pod, &ranges)?,
             result: None,
             deleted: BTreeSet::new(),
             failures: 0,
@@ -251,7 +255,7 @@ impl Manager {
         let retry = async {
             loop {
                 self.delete_due().await;
-                tokio::time::sleep(BACKOFF_MIN).await;
+                tokio::time::sleep(DELETE_BACKOFF.initial).await;
             }
         };
         let check = async {
@@ -296,7 +300,7 @@ impl Manager {
                 attachment.failures += 1;
                 let now = Timestamp::now().as_second();
                 let is_last =
-                    now - *attachment.first_failure.get_or_insert(now) > RETRY_SECONDS_MAX;
+                    now - *attachment.first_failure.get_or_insert(now) > DELETE_RETRY_SECONDS_MAX;
                 let next = if is_last { "giving up" } else { "retrying" };
                 self.warn(
                     &attachment,
@@ -304,7 +308,9 @@ impl Manager {
                     &format!("Failed to clean up the pod's network, {next}: {error:#}"),
                 );
                 let delete_at = Instant::now()
-                    + backoff(attachment.failures).mul_f64(rand::random_range(0.75..1.25));
+                    + DELETE_BACKOFF
+                        .delay_after(attachment.failures)
+                        .mul_f64(rand::random_range(0.75..1.25));
                 if is_last {
                     self.remove(id)
                 } else {
@@ -389,11 +395,6 @@ fn reference(pod: &SandboxConfig) -> ObjectReference {
         uid: pod.pod_uid.clone(),
         field_path: String::new(),
     }
-}
-
-/// The delay before retrying DEL after `failures` failed attempts.
-fn backoff(failures: u32) -> Duration {
-    BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1))).min(BACKOFF_MAX)
 }
 
 async fn blocking(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {

@@ -24,12 +24,12 @@ pub fn path(container_id: &str) -> PathBuf {
 }
 
 /// Pins the network namespace of a process.
-pub fn pin(pid: u32, at: &Path) -> Result<()> {
+pub fn pin(pid: u32, mount_point: &Path) -> Result<()> {
     share_directory().with_context(|| format!("make {DIRECTORY} a shared mount"))?;
-    File::create(at).with_context(|| format!("create {}", at.display()))?;
+    File::create(mount_point).with_context(|| format!("create {}", mount_point.display()))?;
     let namespace = format!("/proc/{pid}/ns/net");
-    mount(Some(namespace.as_str()), at, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-        .with_context(|| format!("mount the network namespace at {}", at.display()))
+    mount(Some(namespace.as_str()), mount_point, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+        .with_context(|| format!("mount the network namespace at {}", mount_point.display()))
 }
 
 /// Makes `/run/netns` a shared mount, as `ip netns add` does. Otherwise a later `ip netns add`
@@ -62,18 +62,19 @@ fn share_directory() -> Result<()> {
     }
 }
 
-/// Whether a namespace is bind-mounted at `at`.
-pub fn is_pinned(at: &Path) -> bool {
-    statfs(at).is_ok_and(|found| found.filesystem_type() == NSFS_MAGIC)
+/// Whether a namespace is bind-mounted at `mount_point`.
+pub fn is_pinned(mount_point: &Path) -> bool {
+    statfs(mount_point).is_ok_and(|stats| stats.filesystem_type() == NSFS_MAGIC)
 }
 
 /// Removes a pin, if there is one.
-pub fn unpin(at: &Path) -> Result<()> {
-    if is_pinned(at) {
-        umount2(at, MntFlags::MNT_DETACH).with_context(|| format!("unmount {}", at.display()))?;
+pub fn unpin(mount_point: &Path) -> Result<()> {
+    if is_pinned(mount_point) {
+        umount2(mount_point, MntFlags::MNT_DETACH)
+            .with_context(|| format!("unmount {}", mount_point.display()))?;
     }
-    match fs::remove_file(at) {
+    match fs::remove_file(mount_point) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.with_context(|| format!("remove {}", at.display())),
+        removed => removed.with_context(|| format!("remove {}", mount_point.display())),
     }
 }

@@ -36,8 +36,8 @@ pub fn find(bin_dirs: &[PathBuf], kind: &str) -> Result<PathBuf> {
     let is_executable = |path: &PathBuf| {
         path.metadata().is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
     };
-    let found = bin_dirs.iter().map(|directory| directory.join(kind)).find(is_executable);
-    found.with_context(|| format!("failed to find plugin {kind:?} in path {bin_dirs:?}"))
+    let program = bin_dirs.iter().map(|directory| directory.join(kind)).find(is_executable);
+    program.with_context(|| format!("failed to find plugin {kind:?} in path {bin_dirs:?}"))
 }
 
 impl Invocation<'_> {
@@ -83,7 +83,7 @@ impl Invocation<'_> {
         };
         let (stdout, stderr, status) = finished?;
         group.0 = None;
-        if status.success() { Ok(stdout) } else { bail!(failure(status, &stdout, &stderr)) }
+        if status.success() { Ok(stdout) } else { bail!(failure_message(status, &stdout, &stderr)) }
     }
 }
 
@@ -111,9 +111,9 @@ async fn read(stream: Option<impl AsyncRead + Unpin>) -> std::io::Result<Vec<u8>
 
 /// Formats a plugin failure from its CNI error result, falling back to the exit status and the raw
 /// output.
-fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> String {
+fn failure_message(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> String {
     let error: Value = serde_json::from_slice(stdout).unwrap_or_default();
-    let (first, second) = match error["msg"].as_str() {
+    let (summary, details) = match error["msg"].as_str() {
         Some(message) => {
             (message.to_owned(), error["details"].as_str().unwrap_or_default().to_owned())
         }
@@ -122,7 +122,7 @@ fn failure(status: ExitStatus, stdout: &[u8], stderr: &[u8]) -> String {
             String::from_utf8_lossy(&[stdout, stderr].concat()).trim().to_owned(),
         ),
     };
-    let text = if second.is_empty() { first } else { format!("{first}; {second}") };
+    let text = if details.is_empty() { summary } else { format!("{summary}; {details}") };
     text.replace(char::is_control, " ").chars().take(MESSAGE_CHARACTERS_MAX).collect()
 }
 
@@ -152,10 +152,17 @@ mod tests {
     fn a_failure_is_described_by_the_error_result_or_the_output() {
         let status = ExitStatus::from_raw(1 << 8);
         assert_eq!(
-            failure(status, br#"{"code": 7, "msg": "invalid", "details": "no subnet"}"#, b"log"),
+            failure_message(
+                status,
+                br#"{"code": 7, "msg": "invalid", "details": "no subnet"}"#,
+                b"log"
+            ),
             "invalid; no subnet"
         );
-        assert_eq!(failure(status, b"", b"panic\nline 2\n"), "exit status: 1; panic line 2");
-        assert_eq!(failure(status, &[b'x'; 5000], b"").len(), MESSAGE_CHARACTERS_MAX);
+        assert_eq!(
+            failure_message(status, b"", b"panic\nline 2\n"),
+            "exit status: 1; panic line 2"
+        );
+        assert_eq!(failure_message(status, &[b'x'; 5000], b"").len(), MESSAGE_CHARACTERS_MAX);
     }
 }

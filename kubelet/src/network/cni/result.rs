@@ -11,8 +11,8 @@ use crate::network::pod::INTERFACE;
 fn ips(result: &Value) -> impl Iterator<Item = &Value> {
     let interface =
         |ip: &Value| result["interfaces"].get(usize::try_from(ip["interface"].as_u64()?).ok()?);
-    let all = result["ips"].as_array().into_iter().flatten();
-    all.filter(move |ip| interface(ip).is_none_or(|interface| interface["name"] == INTERFACE))
+    let entries = result["ips"].as_array().into_iter().flatten();
+    entries.filter(move |ip| interface(ip).is_none_or(|interface| interface["name"] == INTERFACE))
 }
 
 /// The first address of each family, IPv4 first.

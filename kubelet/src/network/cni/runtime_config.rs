@@ -21,14 +21,14 @@ const BANDWIDTH: &str = "bandwidth";
 const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
 
 /// The valid range of a bandwidth annotation, in bits per second, as in Kubernetes.
-const RATES: std::ops::RangeInclusive<i64> = 1000..=1_000_000_000_000_000;
-/// Minimum and maximum burst size in bits. The burst is one second of traffic, clamped to this
-/// range; the minimum fits the largest IP packet.
-const BURSTS: (i64, i64) = (8 << 16, i32::MAX as i64);
+const BANDWIDTH_RANGE: std::ops::RangeInclusive<i64> = 1000..=1_000_000_000_000_000;
+/// The burst is one second of traffic, but at least the largest IP packet.
+const BURST_BITS_MIN: i64 = 8 << 16;
+const BURST_BITS_MAX: i64 = i32::MAX as i64;
 
 /// Builds a pod's `runtimeConfig`. Fails if the network supports `bandwidth` and a bandwidth
 /// annotation is invalid.
-pub fn of(
+pub fn build(
     network: &Network,
     pod: &SandboxConfig,
     ranges: &[PodRange],
@@ -65,12 +65,14 @@ fn bandwidth(annotations: &BTreeMap<String, String>) -> Result<Option<Value>> {
     for direction in ["ingress", "egress"] {
         let name = format!("kubernetes.io/{direction}-bandwidth");
         let Some(text) = annotations.get(&name) else { continue };
-        let rate = text.parse().ok().map(Quantity::whole).filter(|rate| RATES.contains(rate));
+        let rate =
+            text.parse().ok().map(Quantity::whole).filter(|rate| BANDWIDTH_RANGE.contains(rate));
         let rate = rate.with_context(|| {
             format!("the annotation {name} must be a quantity from 1k to 1P; it is {text:?}")
         })?;
         limits.insert(format!("{direction}Rate"), json!(rate));
-        limits.insert(format!("{direction}Burst"), json!(rate.clamp(BURSTS.0, BURSTS.1)));
+        limits
+            .insert(format!("{direction}Burst"), json!(rate.clamp(BURST_BITS_MIN, BURST_BITS_MAX)));
     }
     Ok((!limits.is_empty()).then_some(Value::Object(limits)))
 }

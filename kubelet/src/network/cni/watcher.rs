@@ -27,18 +27,35 @@ const STATUS_PERIOD: Duration = Duration::from_secs(5);
 /// Plugins that connect a node's pods with a Linux bridge.
 const BRIDGE_PLUGINS: [&str; 2] = ["bridge", "flannel"];
 
+/// Why pods cannot be added to the network. Causes are kept as text, so that polls can be compared.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum NotReady {
+    /// The state until the first poll has finished, which [`Watcher::start`] waits for.
+    #[error("")]
+    NotPolled,
+    #[error("chained CNI plugins: {0}")]
+    InvalidChain(String),
+    #[error("{NOT_INITIALIZED}: {0}")]
+    NotInitialized(String),
+    #[error("{0}")]
+    StatusFailed(String),
+    #[error("the network {network:?} uses {IP_RANGES}, and the node has no pod CIDR yet")]
+    NoPodCidr { network: String },
+}
+
 /// The current network of a node.
 pub struct Watcher {
     pub(super) options: Options,
     pub(super) pod_ranges: watch::Receiver<Vec<PodRange>>,
-    state: Mutex<Result<Arc<Network>, String>>,
+    state: Mutex<Result<Arc<Network>, NotReady>>,
 }
 
 /// The outcome of the latest STATUS.
 struct Status {
     network: Arc<Network>,
+    #[deprecated(note = "at=>checked_at")]
     at: Instant,
-    outcome: Result<(), String>,
+    outcome: Result<(), NotReady>,
 }
 
 impl Watcher {
@@ -53,7 +70,8 @@ impl Watcher {
                 "cannot publish the pod network for chained CNI plugins"
             );
         }
-        let watcher = Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(String::new())) });
+        let watcher =
+            Arc::new(Self { options, pod_ranges, state: Mutex::new(Err(NotReady::NotPolled)) });
         let mut status = None;
         watcher.poll(&mut status).await;
         tokio::spawn(Self::run(Arc::downgrade(&watcher), status));
@@ -62,17 +80,15 @@ impl Watcher {
 
     /// The message of the `NetworkReady` condition while the network is not ready.
     #[must_use]
+    #[deprecated(note = "problem=>not_ready_message")]
     pub fn problem(&self) -> Option<String> {
-        self.network().err()
+        self.network().err().map(|reason| reason.to_string())
     }
 
-    pub(super) fn network(&self) -> Result<Arc<Network>, String> {
+    pub(super) fn network(&self) -> Result<Arc<Network>, NotReady> {
         let network = self.state.lock().clone()?;
         if network.has_capability(IP_RANGES) && self.pod_ranges.borrow().is_empty() {
-            return Err(format!(
-                "the network {:?} uses {IP_RANGES}, and the node has no pod CIDR yet",
-                network.name
-            ));
+            return Err(NotReady::NoPodCidr { network: network.name.clone() });
         }
         Ok(network)
     }
@@ -94,8 +110,10 @@ impl Watcher {
     async fn poll(&self, status: &mut Option<Status>) {
         let state = match self.read().await {
             Ok(network) => self.check_status(network, status).await,
-            Err(error) if self.options.is_chained => Err(format!("chained CNI plugins: {error:#}")),
-            Err(error) => Err(format!("{NOT_INITIALIZED}: {error:#}")),
+            Err(error) if self.options.is_chained => {
+                Err(NotReady::InvalidChain(format!("{error:#}")))
+            }
+            Err(error) => Err(NotReady::NotInitialized(format!("{error:#}"))),
         };
         if *self.state.lock() == state {
             return;
@@ -113,7 +131,9 @@ impl Watcher {
                     filter_bridges();
                 }
             }
-            Err(reason) => tracing::warn!(reason, "the pod network is not ready"),
+            Err(reason) => {
+                tracing::warn!(reason = reason.to_string(), "the pod network is not ready")
+            }
         }
         *self.state.lock() = state;
     }
@@ -122,13 +142,16 @@ impl Watcher {
         &self,
         network: Network,
         latest: &mut Option<Status>,
-    ) -> Result<Arc<Network>, String> {
+    ) -> Result<Arc<Network>, NotReady> {
         let status = match latest.take() {
             Some(status) if *status.network == network && status.at.elapsed() < STATUS_PERIOD => {
                 status
             }
             _ => {
-                let outcome = self.run_status(&network).await.map_err(|error| format!("{error:#}"));
+                let outcome = self
+                    .run_status(&network)
+                    .await
+                    .map_err(|error| NotReady::StatusFailed(format!("{error:#}")));
                 Status { network: Arc::new(network), at: Instant::now(), outcome }
             }
         };

@@ -28,11 +28,11 @@ use crate::network::{
 
 /// Interval for reapplying everything, because a network manager may remove configuration that it
 /// does not own.
-const RESYNC: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The metric of unreachable routes, which any other route overrides.
-const LAST: u32 = 1 << 20;
+const UNREACHABLE_METRIC: u32 = 1 << 20;
 /// The table of the tunnels' firewall rules.
-const GUARD: [&str; 2] = ["inet", tunnel::NAME];
+const FIREWALL_TABLE: [&str; 2] = ["inet", tunnel::NAME];
 /// Label of the address on `lo` that other nodes probe.
 pub const PROBE_LABEL: &str = "lo:kontiki";
 
@@ -41,7 +41,7 @@ pub const PROBE_LABEL: &str = "lo:kontiki";
 pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
 
 /// A route that the kernel has accepted.
-struct Installed {
+struct InstalledRoute {
     requested: Option<(Mode, IpAddr)>,
     /// The tunnel that the route uses.
     tunnel: Option<Mode>,
@@ -51,13 +51,13 @@ struct Installed {
 
 pub struct Kernel {
     handle: Handle,
-    end: LocalEndpoint,
-    resynced: Option<Instant>,
-    routes: BTreeMap<Range, Installed>,
+    endpoint: LocalEndpoint,
+    resynced_at: Option<Instant>,
+    routes: BTreeMap<Range, InstalledRoute>,
     /// The index of each tunnel's interface that has been set up since the last resync.
     interfaces: BTreeMap<Mode, u32>,
     /// Whether the tunnels' firewall rules are installed for the current nodes.
-    is_guarded: bool,
+    has_firewall: bool,
     public_key: Option<String>,
     wireguard_peers: Option<wireguard::Peers>,
 }
@@ -66,11 +66,11 @@ impl Kernel {
     pub fn new(handle: Handle) -> Self {
         Self {
             handle,
-            end: LocalEndpoint::default(),
-            resynced: None,
+            endpoint: LocalEndpoint::default(),
+            resynced_at: None,
             routes: BTreeMap::new(),
             interfaces: BTreeMap::new(),
-            is_guarded: false,
+            has_firewall: false,
             public_key: None,
             wireguard_peers: None,
         }
@@ -91,39 +91,42 @@ impl Kernel {
     }
 
     /// Starts a sync with the new endpoint settings, and invalidates stale cached state.
-    pub async fn update(&mut self, end: LocalEndpoint) -> Result<()> {
-        self.is_guarded &= end.nodes == self.end.nodes;
-        let is_due = (&end.sources, end.mtu) != (&self.end.sources, self.end.mtu)
-            || self.resynced.is_none_or(|at| at.elapsed() >= RESYNC)
+    pub async fn update(&mut self, endpoint: LocalEndpoint) -> Result<()> {
+        self.has_firewall &= endpoint.nodes == self.endpoint.nodes;
+        let is_due = (&endpoint.sources, endpoint.mtu)
+            != (&self.endpoint.sources, self.endpoint.mtu)
+            || self.resynced_at.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL)
             || route_table::lacks(self.routes.keys().copied());
-        self.end = end;
+        self.endpoint = endpoint;
         if is_due {
-            self.resynced = Some(Instant::now());
+            self.resynced_at = Some(Instant::now());
             self.interfaces.clear();
             self.routes.values_mut().for_each(|route| route.is_verified = false);
-            self.check_guard().await;
+            self.check_firewall().await;
             self.set_probe_address().await?;
         }
         Ok(())
     }
 
     /// Detects a flush of the tunnels' firewall rules.
-    pub async fn check_guard(&mut self) {
-        let nodes = self.end.nodes.clone();
-        let check = move || host_ports::is_current(GUARD, &tunnel::guard(&nodes));
-        self.is_guarded =
-            self.is_guarded && matches!(tokio::task::spawn_blocking(check).await, Ok(Ok(true)));
+    pub async fn check_firewall(&mut self) {
+        let nodes = self.endpoint.nodes.clone();
+        let check = move || host_ports::is_current(FIREWALL_TABLE, &tunnel::firewall_rules(&nodes));
+        self.has_firewall =
+            self.has_firewall && matches!(tokio::task::spawn_blocking(check).await, Ok(Ok(true)));
     }
 
     /// Sets up a tunnel's interface and returns its index; `None` for a mode without one.
-    pub async fn open(&mut self, mode: Mode) -> Result<Option<u32>> {
+    pub async fn open_tunnel(&mut self, mode: Mode) -> Result<Option<u32>> {
         let Some((name, port)) = mode.interface().zip(mode.port()) else { return Ok(None) };
-        if !self.is_guarded {
-            let rules = tunnel::guard(&self.end.nodes);
-            tokio::task::spawn_blocking(move || host_ports::apply_with_digest(GUARD, &rules))
-                .await?
-                .context("install the tunnel's firewall rules")?;
-            self.is_guarded = true;
+        if !self.has_firewall {
+            let rules = tunnel::firewall_rules(&self.endpoint.nodes);
+            tokio::task::spawn_blocking(move || {
+                host_ports::apply_with_digest(FIREWALL_TABLE, &rules)
+            })
+            .await?
+            .context("install the tunnel's firewall rules")?;
+            self.has_firewall = true;
         }
         if let Some(index) = self.interfaces.get(&mode) {
             return Ok(Some(*index));
@@ -146,11 +149,11 @@ impl Kernel {
         let up = self
             .handle
             .link()
-            .set(LinkUnspec::new_with_index(index).mtu(self.end.mtu).up().build())
+            .set(LinkUnspec::new_with_index(index).mtu(self.endpoint.mtu).up().build())
             .execute()
             .await;
         up.with_context(|| format!("start {name} on UDP port {port}"))?;
-        for source in &self.end.sources {
+        for source in &self.endpoint.sources {
             add_address(&self.handle, index, *source, if source.is_ipv4() { 32 } else { 128 })
                 .await?;
         }
@@ -163,7 +166,7 @@ impl Kernel {
     }
 
     /// Deletes a tunnel's interface, so that it accepts no more traffic.
-    pub async fn close(&mut self, mode: Mode) -> Result<()> {
+    pub async fn close_tunnel(&mut self, mode: Mode) -> Result<()> {
         if let Some(name) = mode.interface()
             && let Some(index) = find(&self.handle, name).await?
         {
@@ -189,13 +192,13 @@ impl Kernel {
         Ok(())
     }
 
-    /// Reconciles the installed routes with `wanted`. Tries every route and returns the first
+    /// Reconciles the installed routes with `desired`. Tries every route and returns the first
     /// error. If replacing a route fails, the old route remains.
-    pub async fn set_routes(&mut self, wanted: &Routes) -> Result<()> {
+    pub async fn set_routes(&mut self, desired: &Routes) -> Result<()> {
         // Unreachable and ordinary routes have different metrics and do not replace each other, so
         // delete a route whose type changes.
-        let is_obsolete = |range: &Range, route: &mut Installed| {
-            wanted.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
+        let is_obsolete = |range: &Range, route: &mut InstalledRoute| {
+            desired.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
         };
         for (_, route) in self.routes.extract_if(.., is_obsolete).collect::<Vec<_>>() {
             // The route may have been deleted along with its interface.
@@ -203,7 +206,7 @@ impl Kernel {
         }
         let mut result = Ok(());
         let mut tunneled = Vec::new();
-        for (range, path) in wanted {
+        for (range, path) in desired {
             if self
                 .routes
                 .get(range)
@@ -222,7 +225,7 @@ impl Kernel {
             .chain(self.tunnels_in_use())
             .collect::<BTreeSet<_>>()
         {
-            result = result.and(self.open(tunnel).await.map(drop));
+            result = result.and(self.open_tunnel(tunnel).await.map(drop));
         }
         for (tunnel, range, path) in tunneled {
             result = result.and(self.add_tunnel_route(tunnel, range, path).await);
@@ -239,15 +242,15 @@ impl Kernel {
     ) -> Result<Option<Mode>> {
         let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?;
         let route = match path {
-            None => route.kind(RouteType::Unreachable).priority(LAST),
+            None => route.kind(RouteType::Unreachable).priority(UNREACHABLE_METRIC),
             Some((Mode::Auto | Mode::Direct, node)) => route.gateway(node)?,
             Some((tunnel, _)) => return Ok(Some(tunnel)),
         };
         match (self.install(range, path, None, route.build()).await, path) {
-            (Err(error), Some((Mode::Auto, node))) if self.end.is_needed(&error, node) => {
+            (Err(error), Some((Mode::Auto, node))) if self.endpoint.needs_tunnel(&error, node) => {
                 Ok(Some(Mode::Vxlan))
             }
-            (Err(error), Some((_, node))) if self.end.is_needed(&error, node) => {
+            (Err(error), Some((_, node))) if self.endpoint.needs_tunnel(&error, node) => {
                 bail!("the mode is direct, but {node} is not on this node's link; {USE_VXLAN}")
             }
             (result, _) => result
@@ -267,12 +270,12 @@ impl Kernel {
             .destination_prefix(range.0, range.1)?
             .output_interface(interface);
         if let Some(source) =
-            self.end.sources.iter().find(|source| source.is_ipv4() == range.0.is_ipv4())
+            self.endpoint.sources.iter().find(|source| source.is_ipv4() == range.0.is_ipv4())
         {
             route = route.pref_source(*source)?;
         }
         if tunnel == Mode::Vxlan {
-            route = tunnel::encapsulate(route, &self.end, path.1)?;
+            route = tunnel::encapsulate(route, &self.endpoint, path.1)?;
         }
         let installed = self.install(range, Some(path), Some(tunnel), route.build()).await;
         installed.with_context(|| {
@@ -288,7 +291,7 @@ impl Kernel {
         message: RouteMessage,
     ) -> Result<(), rtnetlink::Error> {
         self.handle.route().add(message.clone()).replace().execute().await?;
-        self.routes.insert(range, Installed { requested, tunnel, message, is_verified: true });
+        self.routes.insert(range, InstalledRoute { requested, tunnel, message, is_verified: true });
         Ok(())
     }
 
@@ -297,7 +300,7 @@ impl Kernel {
     async fn set_probe_address(&self) -> Result<()> {
         let loopback = index_of(&self.handle, "lo").await?;
         let label = AddressAttribute::Label(PROBE_LABEL.to_owned());
-        if let Some(source) = self.end.sources.iter().find(|source| source.is_ipv4()) {
+        if let Some(source) = self.endpoint.sources.iter().find(|source| source.is_ipv4()) {
             let mut request = self.handle.address().add(loopback, *source, 32).replace();
             request.message_mut().header.scope = AddressScope::Host;
             request.message_mut().attributes.push(label.clone());
@@ -310,7 +313,7 @@ impl Kernel {
     async fn remove_former_addresses(
         &self,
         interface: u32,
-        is_own: impl Fn(&AddressMessage) -> bool,
+        is_managed: impl Fn(&AddressMessage) -> bool,
     ) -> Result<()> {
         let addresses: Vec<_> = self
             .handle
@@ -320,9 +323,9 @@ impl Kernel {
             .execute()
             .try_collect()
             .await?;
-        for address in addresses.into_iter().filter(is_own) {
+        for address in addresses.into_iter().filter(is_managed) {
             if !self
-                .end
+                .endpoint
                 .sources
                 .iter()
                 .any(|source| address.attributes.contains(&AddressAttribute::Address(*source)))
@@ -384,7 +387,7 @@ mod tests {
                     )
                 };
                 let elsewhere = route("10.243.1.0/24", Some("192.168.7.2"));
-                let wanted = Routes::from([
+                let desired = Routes::from([
                     elsewhere,
                     route("10.244.0.0/24", None),
                     route("10.244.1.0/24", Some("10.0.0.2")),
@@ -392,8 +395,8 @@ mod tests {
                 let mut kernel = Kernel::new(handle);
                 for _ in 0..2 {
                     kernel.update(LocalEndpoint::default()).await?;
-                    let done = kernel.set_routes(&wanted).await;
-                    assert!(done.is_err(), "one peer is unreachable");
+                    let result = kernel.set_routes(&desired).await;
+                    assert!(result.is_err(), "one peer is unreachable");
                     let found = ip("route show");
                     assert!(
                         found.contains("unreachable 10.244.0.0/24")
@@ -410,7 +413,7 @@ mod tests {
 
     /// Sets up two links, each with one node, and a router between them. The arguments are the
     /// nodes' PIDs.
-    const LINKS: &str = r#"
+    const SETUP_SCRIPT: &str = r#"
         ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward; link=1
         for node; do
             ip link add to$link type veth peer name eth0 netns $node
@@ -421,7 +424,7 @@ mod tests {
         done"#;
     /// The router sends the second node a VXLAN packet with a spoofed pod address, then the first
     /// node sends a legitimate one.
-    const TALK: &str = r#"
+    const PROBE_SCRIPT: &str = r#"
 import ctypes, os, socket, struct, sys
 here = os.open("/proc/self/ns/net", os.O_RDONLY)
 def at(node):
@@ -462,37 +465,37 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
                 assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
                 String::from_utf8(output.stdout).unwrap().trim().to_owned()
             };
-            run(&["sh", "-ec", LINKS, "sh"]);
+            run(&["sh", "-ec", SETUP_SCRIPT, "sh"]);
             let address = |text: String| text.parse::<IpAddr>().unwrap();
-            for (own, other) in [(1, 2), (2, 1)] {
-                let end = LocalEndpoint {
-                    own: vec![address(format!("10.{own}.0.5"))],
-                    sources: vec![address(format!("10.244.{own}.0"))],
+            for (local, other) in [(1, 2), (2, 1)] {
+                let endpoint = LocalEndpoint {
+                    addresses: vec![address(format!("10.{local}.0.5"))],
+                    sources: vec![address(format!("10.244.{local}.0"))],
                     nodes: [1, 2].map(|link| address(format!("10.{link}.0.5"))).into(),
                     mtu: 1444,
                 };
-                let way = (
+                let peer_route = (
                     (address(format!("10.244.{other}.0")), 24),
                     Some((Mode::Auto, address(format!("10.{other}.0.5")))),
                 );
-                let place = format!("/proc/{}/ns/net", ids[own - 1]);
-                inside(place.as_ref(), async move |handle| {
+                let namespace_path = format!("/proc/{}/ns/net", ids[local - 1]);
+                inside(namespace_path.as_ref(), async move |handle| {
                     let mut kernel = Kernel::new(handle);
-                    kernel.update(end).await?;
-                    kernel.set_routes(&Routes::from([way])).await
+                    kernel.update(endpoint).await?;
+                    kernel.set_routes(&Routes::from([peer_route])).await
                 })?;
             }
             // Install the firewall rules on the router too, because a router can itself be a
             // cluster node.
-            host_ports::apply(&tunnel::guard(
+            host_ports::apply(&tunnel::firewall_rules(
                 &[1, 2].map(|link| address(format!("10.{link}.0.5"))),
             ))?;
-            let printed = run(&["python3", "-c", TALK]);
+            let stdout = run(&["python3", "-c", PROBE_SCRIPT]);
             for node in &mut nodes {
                 node.kill()?;
                 node.wait()?;
             }
-            assert_eq!(printed, "node 10.244.1.0");
+            assert_eq!(stdout, "node 10.244.1.0");
             Ok(())
         })
         .unwrap();

@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 pub use self::{
     kernel::PROBE_LABEL,
-    mode::{CONFIG_MAP, MODE_KEY, Mode},
+    mode::{CONFIG_MAP, MODE_KEY, Mode, ParseModeError},
 };
 use self::{
     kernel::{Kernel, Routes},
@@ -33,7 +33,7 @@ use self::{
 use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::LocalEndpoint, wireguard};
 
 /// Maximum interval between syncs, and the timeout of an API request during a sync.
-const INTERVAL: Duration = Duration::from_secs(2);
+const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Whether Kontiki programs the routes and tunnels to other nodes' pod CIDRs: the value of
 /// `--pod-routes`.
@@ -119,13 +119,14 @@ pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
 /// Waits until the pod network ConfigMap is synced or a read returns 403. Servers of earlier
 /// releases lack the ConfigMap and forbid reading it.
 async fn wait_for_setting(client: &Client, setting: &Reflector<Value>) {
+    let (namespace, name) = CONFIG_MAP;
     let forbidden = async {
         while !client
-            .get::<Value>(CONFIG_MAPS, CONFIG_MAP.0, CONFIG_MAP.1)
+            .get::<Value>(CONFIG_MAPS, namespace, name)
             .await
             .is_err_and(|error| error.status().is_some_and(|status| status.code == 403))
         {
-            tokio::time::sleep(INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
+            tokio::time::sleep(SYNC_INTERVAL.mul_f64(0.5 + rand::random::<f64>())).await;
         }
     };
     tokio::select! {
@@ -148,17 +149,17 @@ impl Router {
         let client = &self.options.client;
         let changed = Arc::new(Notify::new());
         let (namespace, name) = CONFIG_MAP;
-        let all = ReflectorOptions::default();
-        let one = ReflectorOptions {
+        let all_objects = ReflectorOptions::default();
+        let single_object = ReflectorOptions {
             namespace: namespace.to_owned(),
             field_selector: format!("metadata.name={name}"),
-            ..all.clone()
+            ..all_objects.clone()
         };
         let file = |name| self.options.checkpoints.join(name);
         let nodes = Reflector::<Node>::start_with_checkpoint(
             client.with_view("routing"),
             NODES,
-            all,
+            all_objects,
             file("nodes.json"),
             notify_on_change(&changed),
             cancel.clone(),
@@ -166,7 +167,7 @@ impl Router {
         let setting = Reflector::<Value>::start_with_checkpoint(
             client.clone(),
             CONFIG_MAPS,
-            one,
+            single_object,
             file("pod-network.json"),
             notify_on_change(&changed),
             cancel.clone(),
@@ -197,8 +198,8 @@ impl Router {
                 () = changed.notified() => {}
                 () = nodes.listed(), if !nodes.is_listed() => {}
                 Ok(()) = self.outcome.changed() => {}
-                Ok(()) = self.options.flushes.changed() => self.kernel.check_guard().await,
-                () = tokio::time::sleep(INTERVAL) => {}
+                Ok(()) = self.options.flushes.changed() => self.kernel.check_firewall().await,
+                () = tokio::time::sleep(SYNC_INTERVAL) => {}
             }
         }
     }
@@ -214,33 +215,35 @@ impl Router {
 
     /// Called on every sync, because a reload of the host's sysctl files may disable forwarding.
     fn enable_forwarding(&self) -> Result<()> {
-        forwarding::allow(forwarding::SETTINGS.as_ref(), &self.options.addresses)
+        forwarding::allow(forwarding::SYSCTL_ROOT.as_ref(), &self.options.addresses)
             .context("enable IP forwarding")
     }
 
     async fn sync(&mut self, nodes: &[Arc<Node>], setting: Option<Mode>) -> Result<()> {
         let state = self.options.state.clone();
         let addresses = self.options.addresses.clone();
-        let of_type = |kind| nodes.iter().flat_map(move |node| node.addresses(kind));
+        let addresses_of_type = |kind| nodes.iter().flat_map(move |node| node.addresses(kind));
         publish(
             &state.node_addresses,
-            Arc::new(of_type("InternalIP").chain(of_type("ExternalIP")).collect()),
+            Arc::new(
+                addresses_of_type("InternalIP").chain(addresses_of_type("ExternalIP")).collect(),
+            ),
         );
-        let own = nodes
+        let local_node = nodes
             .iter()
             .find(|node| node.name() == self.options.name)
             .map(|node| (node, node.ranges(&addresses)));
-        let Some((own, ranges)) = own.filter(|(_, ranges)| !ranges.is_empty()) else {
+        let Some((local_node, ranges)) = local_node.filter(|(_, ranges)| !ranges.is_empty()) else {
             return Ok(());
         };
         if !self.options.programs_routes {
             publish(&state.ranges, ranges);
-            let peers = nodes.iter().filter(|node| node.name() != own.name());
+            let peers = nodes.iter().filter(|node| node.name() != local_node.name());
             let peers = peers.filter_map(|node| {
                 Some((&**node, node.addresses("InternalIP").find(IpAddr::is_ipv4)?, None))
             });
             publish(&state.targets, probe::Targets::new(addresses[0], peers, None));
-            self.announce(own, None).await;
+            self.announce(local_node, None).await;
             if setting == Some(Mode::Wireguard) {
                 bail!(
                     "--pod-network wireguard has no effect on a node whose routes Kontiki does \
@@ -251,44 +254,52 @@ impl Router {
         }
 
         // A deleted or invalid ConfigMap must not switch off encryption.
-        let setting = setting.unwrap_or(own.mode());
-        let peers = plan::peers(own, &addresses, setting, nodes.iter().map(|node| &**node));
+        let setting = setting.unwrap_or(local_node.mode());
+        let peers = plan::peers(local_node, &addresses, setting, nodes.iter().map(|node| &**node));
         let link_mtu = mtu_of(&self.handle, &addresses).await?;
         let mtu = |mode: Mode| plan::mtu(link_mtu, &addresses, &peers, mode.max(setting));
         let pod_mtu = |kernel: &Kernel| mtu(kernel.tunnels_in_use().pop_last().unwrap_or_default());
         publish(&state.mtu, Some(pod_mtu(&self.kernel)));
         // A node that joins an encrypted cluster starts no pod until it can encrypt.
-        let may_route = own.announcement().is_some() || setting != Mode::Wireguard;
+        let may_route = local_node.announcement().is_some() || setting != Mode::Wireguard;
         if may_route {
             publish(&state.ranges, ranges.clone());
         }
 
         let sources = ranges.iter().map(|range| range.network().0).collect();
-        let nodes = of_type("InternalIP").collect::<BTreeSet<_>>().into_iter().collect();
+        let nodes = addresses_of_type("InternalIP").collect::<BTreeSet<_>>().into_iter().collect();
         let updated = self
             .kernel
-            .update(LocalEndpoint { own: addresses.clone(), sources, nodes, mtu: mtu(Mode::Vxlan) })
+            .update(LocalEndpoint {
+                addresses: addresses.clone(),
+                sources,
+                nodes,
+                mtu: mtu(Mode::Vxlan),
+            })
             .await;
-        let opened = self.kernel.open(setting).await.map_err(|error| match setting {
+        let opened = self.kernel.open_tunnel(setting).await.map_err(|error| match setting {
             Mode::Wireguard => anyhow!(
                 "cannot encrypt pod traffic: {error:#}; repair that, or {}",
                 mode::USE_VXLAN
             ),
             _ => error,
         });
-        let routed = if may_route { self.route(&ranges, &peers, setting).await } else { Ok(()) };
+        let routed =
+            if may_route { self.sync_routes(&ranges, &peers, setting).await } else { Ok(()) };
         publish(&state.mtu, Some(pod_mtu(&self.kernel)));
         self.select_probes(ranges[0], &peers, pod_mtu(&self.kernel));
         if opened.is_ok() || may_route {
-            let mode = if opened.is_ok() { setting } else { own.mode() };
-            let echo = self
-                .outcome
-                .borrow()
-                .echo
-                .unwrap_or_else(|| own.announcement().is_some_and(|announced| announced.echo));
+            let mode = if opened.is_ok() { setting } else { local_node.mode() };
+            let echo = self.outcome.borrow().echo.unwrap_or_else(|| {
+                local_node.announcement().is_some_and(|announced| announced.echo)
+            });
             let public_key =
-                self.kernel.public_key().or_else(|| own.announcement()?.public_key.clone());
-            self.announce(own, Some(&Announcement { mode, mtu: link_mtu, public_key, echo })).await;
+                self.kernel.public_key().or_else(|| local_node.announcement()?.public_key.clone());
+            self.announce(
+                local_node,
+                Some(&Announcement { mode, mtu: link_mtu, public_key, echo }),
+            )
+            .await;
         }
         updated.and(opened).and(routed)?;
         // Report only peers without an announcement; the other peers report their own failures.
@@ -302,11 +313,17 @@ impl Router {
         }
     }
 
-    async fn route(&mut self, own: &[PodRange], peers: &[Peer<'_>], setting: Mode) -> Result<()> {
+    async fn sync_routes(
+        &mut self,
+        local_ranges: &[PodRange],
+        peers: &[Peer<'_>],
+        setting: Mode,
+    ) -> Result<()> {
         let paths = peers.iter().flat_map(|peer| {
             peer.routes.iter().map(|(range, via)| (range.network(), Some((peer.mode, *via))))
         });
-        let routes: Routes = paths.chain(own.iter().map(|range| (range.network(), None))).collect();
+        let routes: Routes =
+            paths.chain(local_ranges.iter().map(|range| (range.network(), None))).collect();
         let key =
             |peer: &Peer<'_>| wireguard::parse_key(peer.node.announcement()?.public_key.as_ref()?);
         let encrypted = peers.iter().filter(|peer| peer.mode == Mode::Wireguard);
@@ -321,7 +338,7 @@ impl Router {
             // the interface.
             let uses = |mode: Mode| mode == tunnel || (mode, tunnel) == (Mode::Auto, Mode::Vxlan);
             if !uses(setting) && !peers.iter().any(|peer| uses(peer.mode)) {
-                self.kernel.close(tunnel).await?;
+                self.kernel.close_tunnel(tunnel).await?;
             }
         }
         Ok(())
@@ -329,22 +346,22 @@ impl Router {
 
     /// Updates the announcement on the Node if it changed. Errors are ignored: the next sync
     /// retries, and the kubelet already reports an unreachable API server.
-    async fn announce(&self, own: &Node, announcement: Option<&Announcement>) {
-        if self.is_listed && own.announcement() != announcement {
+    async fn announce(&self, local_node: &Node, announcement: Option<&Announcement>) {
+        if self.is_listed && local_node.announcement() != announcement {
             let text = announcement.map(|announcement| json!(announcement).to_string());
             let patch =
                 Patch::Merge(json!({ "metadata": { "annotations": { plan::ANNOTATION: text } } }));
             drop(
                 tokio::time::timeout(
-                    INTERVAL,
-                    self.options.client.patch::<Value>(NODES, "", own.name(), None, patch),
+                    SYNC_INTERVAL,
+                    self.options.client.patch::<Value>(NODES, "", local_node.name(), None, patch),
                 )
                 .await,
             );
         }
     }
 
-    fn select_probes(&self, own: PodRange, peers: &[Peer<'_>], mtu: u32) {
+    fn select_probes(&self, local_range: PodRange, peers: &[Peer<'_>], mtu: u32) {
         let responding = peers
             .iter()
             .filter(|peer| peer.node.announcement().is_some_and(|announced| announced.echo));
@@ -354,7 +371,7 @@ impl Router {
         });
         publish(
             &self.options.state.targets,
-            probe::Targets::new(own.network().0, targets, Some(mtu)),
+            probe::Targets::new(local_range.network().0, targets, Some(mtu)),
         );
     }
 }

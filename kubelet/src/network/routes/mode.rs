@@ -68,13 +68,20 @@ impl fmt::Display for Mode {
     }
 }
 
-impl FromStr for Mode {
-    type Err = String;
+/// A text that names no configurable [`Mode`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected vxlan, direct or wireguard, found {found:?}")]
+pub struct ParseModeError {
+    found: String,
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Mode {
+    type Err = ParseModeError;
+
+    fn from_str(text: &str) -> Result<Self, ParseModeError> {
         let mode = [Self::Vxlan, Self::Direct, Self::Wireguard]
             .into_iter()
             .find(|mode| mode.to_string() == text.trim());
-        mode.ok_or_else(|| format!("expected vxlan, direct or wireguard, found {text:?}"))
+        mode.ok_or_else(|| ParseModeError { found: text.to_owned() })
     }
 }

@@ -134,8 +134,8 @@ impl Node {
         self.status
             .addresses
             .iter()
-            .filter(move |one| one.kind == kind)
-            .filter_map(|one| one.address.parse().ok())
+            .filter(move |entry| entry.kind == kind)
+            .filter_map(|entry| entry.address.parse().ok())
     }
 
     /// The node's pod CIDRs in the IP families of `addresses`.
@@ -159,14 +159,14 @@ pub struct Peer<'a> {
 /// The mode of the path between two nodes; both compute the same result. Until both have announced
 /// `setting`, the path keeps the old mode, because the agent of the node that has not switched may
 /// be down.
-fn path_mode(setting: Mode, ends: [Mode; 2]) -> Mode {
-    ends.into_iter().filter(|mode| *mode != setting).min().unwrap_or(setting)
+fn path_mode(setting: Mode, node_modes: [Mode; 2]) -> Mode {
+    node_modes.into_iter().filter(|mode| *mode != setting).min().unwrap_or(setting)
 }
 
-/// The peers of the node `own`, ordered by name. `addresses` are the addresses of `own` and select
-/// the IP families.
+/// The peers of the node `local_node`, ordered by name. `addresses` are the addresses of
+/// `local_node` and select the IP families.
 pub fn peers<'a>(
-    own: &Node,
+    local_node: &Node,
     addresses: &[IpAddr],
     setting: Mode,
     nodes: impl Iterator<Item = &'a Node>,
@@ -181,24 +181,24 @@ pub fn peers<'a>(
         let routes: Vec<_> = node.ranges(addresses).into_iter().filter_map(route).collect();
         (!routes.is_empty()).then(|| Peer {
             node,
-            mode: path_mode(setting, [own.mode(), node.mode()]),
+            mode: path_mode(setting, [local_node.mode(), node.mode()]),
             routes,
         })
     };
     let mut peers: Vec<_> =
-        nodes.filter(|node| node.name() != own.name()).filter_map(peer).collect();
+        nodes.filter(|node| node.name() != local_node.name()).filter_map(peer).collect();
     peers.sort_by_key(|peer| peer.node.name());
     peers
 }
 
 /// The MTU of pods and tunnels: the smallest link MTU minus the largest encapsulation overhead, so
 /// that paths do not depend on ICMP path MTU discovery.
-pub fn mtu(link: u32, addresses: &[IpAddr], peers: &[Peer<'_>], own_mode: Mode) -> u32 {
+pub fn mtu(link_mtu: u32, addresses: &[IpAddr], peers: &[Peer<'_>], local_mode: Mode) -> u32 {
     let configured = peers.iter().filter(|peer| peer.mode != Mode::Auto);
     let smallest =
-        configured.filter_map(|peer| Some(peer.node.announcement()?.mtu)).fold(link, u32::min);
+        configured.filter_map(|peer| Some(peer.node.announcement()?.mtu)).fold(link_mtu, u32::min);
     let overhead =
-        peers.iter().map(|peer| peer.mode.overhead()).fold(own_mode.overhead(), u32::max);
+        peers.iter().map(|peer| peer.mode.overhead()).fold(local_mode.overhead(), u32::max);
     smallest.saturating_sub(overhead).max(if addresses.iter().any(IpAddr::is_ipv6) {
         IPV6_MTU_MIN
     } else {
@@ -212,7 +212,7 @@ mod tests {
 
     use super::*;
 
-    fn node(number: u8, announced: Option<(Mode, u32)>) -> Node {
+    fn node(index: u8, announced: Option<(Mode, u32)>) -> Node {
         let text = json!(announced.map(|(mode, mtu)| Announcement {
             mode,
             mtu,
@@ -221,14 +221,14 @@ mod tests {
         .to_string();
         let address = |address: String| json!({"type": "InternalIP", "address": address});
         let node = json!({
-            "metadata": {"name": number.to_string(), "annotations": {ANNOTATION: text}},
+            "metadata": {"name": index.to_string(), "annotations": {ANNOTATION: text}},
             "spec": {
-                "podCIDRs": [format!("10.244.{number}.0/24"), format!("fd00:1:0:{number}::/64")],
+                "podCIDRs": [format!("10.244.{index}.0/24"), format!("fd00:1:0:{index}::/64")],
             },
             "status": {
                 "addresses": [
-                    address(format!("10.0.0.{number}")),
-                    address(format!("fd00::{number}")),
+                    address(format!("10.0.0.{index}")),
+                    address(format!("fd00::{index}")),
                 ],
             },
         });
@@ -244,8 +244,10 @@ mod tests {
             Some((Mode::Vxlan, 1500)),
             None,
         ];
-        let nodes: Vec<_> =
-            (1..).zip(announced).map(|(number, announced)| node(number, announced)).collect();
+        let nodes: Vec<_> = (1..)
+            .zip(announced)
+            .map(|(node_index, announced)| node(node_index, announced))
+            .collect();
         let peers_of =
             |index: usize| peers(&nodes[index], &addresses, Mode::Wireguard, nodes.iter());
         let modes: Vec<_> = peers_of(0).iter().map(|peer| peer.mode).collect();

@@ -13,6 +13,7 @@ use super::{Mode, mode::USE_VXLAN, plan::Node};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
     /// The address at which this node is probed.
+    #[deprecated(note = "own=>local_address")]
     pub own: Ipv4Addr,
     /// The other nodes, by probed address.
     pub peers: BTreeMap<Ipv4Addr, Target>,
@@ -47,24 +48,24 @@ fn v4(address: IpAddr) -> Option<Ipv4Addr> {
 
 impl Targets {
     /// Each item of `peers` is a node, its probe address, and the tunnel used to reach it. Returns
-    /// `None` if `own` is not IPv4.
+    /// `None` if `local_address` is not IPv4.
     pub(super) fn new<'a>(
-        own: IpAddr,
+        local_address: IpAddr,
         peers: impl Iterator<Item = (&'a Node, IpAddr, Option<Mode>)>,
         mtu: Option<u32>,
     ) -> Option<Self> {
-        let peers = peers.filter(|(_, address, _)| *address != own).filter_map(
+        let peers = peers.filter(|(_, address, _)| *address != local_address).filter_map(
             |(node, address, tunnel)| {
                 let name = node.name().to_owned();
                 let addresses = node.addresses("InternalIP").collect();
                 Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
             },
         );
-        Some(Self { own: v4(own)?, peers: peers.collect(), mtu })
+        Some(Self { own: v4(local_address)?, peers: peers.collect(), mtu })
     }
 
     /// Describes the first failed path to a Ready node. Both ends produce the same text.
-    pub(super) fn describe_failure(&self, own: &str, outcome: &Outcome) -> Option<String> {
+    pub(super) fn describe_failure(&self, local_name: &str, outcome: &Outcome) -> Option<String> {
         let mut failed = outcome
             .failed_paths
             .iter()
@@ -81,6 +82,10 @@ impl Targets {
             ),
             None => format!("no packet passes; if both machines are running, {USE_VXLAN}"),
         };
-        Some(format!("between {} and {} {cause}", own.min(&peer.name), own.max(&peer.name)))
+        Some(format!(
+            "between {} and {} {cause}",
+            local_name.min(&peer.name),
+            local_name.max(&peer.name)
+        ))
     }
 }
