@@ -120,9 +120,9 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// A certificate or key is unusable.
-    #[error("the kubelet's certificate cannot be used: {0}")]
-    Tls(String),
+    /// The client CA file is unusable.
+    #[error("the kubelet's certificate cannot be used: {path}: {cause}")]
+    Tls { path: PathBuf, cause: anyhow::Error },
     /// The saved list of revoked certificates is unreadable.
     #[error("cannot read {path}; remove it to accept revoked certificates until a server responds")]
     Revocations {

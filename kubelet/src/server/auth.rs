@@ -11,7 +11,10 @@ use std::{
 use http::{HeaderMap, Method, StatusCode, header};
 use kontiki_client::{Client, Error};
 use parking_lot::Mutex;
+use serde::Deserialize;
 use serde_json::{Value, json};
+
+use super::Rejection;
 
 /// TTL of a cached authorization decision.
 const CACHE_TTL: Duration = Duration::from_secs(30);
@@ -55,20 +58,37 @@ enum Credential {
     Token(String),
 }
 
-/// The status code and message of a rejected request.
-pub type Refusal = (StatusCode, String);
-
 /// Credential, verb, and Node subresources. Access to any one subresource suffices.
 type AccessRequest = (Credential, &'static str, &'static [&'static str]);
 
-/// A decision and the time it was made.
-type CachedDecision = (Instant, Result<(), Refusal>);
+struct CachedDecision {
+    decided_at: Instant,
+    result: Result<(), Rejection>,
+}
+
+/// The response to a TokenReview or a SubjectAccessReview.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Review {
+    status: ReviewStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReviewStatus {
+    /// The result of a TokenReview.
+    authenticated: Option<bool>,
+    /// The token's UserInfo, which is copied into the SubjectAccessReview.
+    user: Value,
+    /// The result of a SubjectAccessReview.
+    allowed: Option<bool>,
+}
 
 /// Delegates to the API server and caches its decisions briefly.
 pub struct Authorizer {
     client: Client,
     node: String,
-    known: Mutex<HashMap<AccessRequest, CachedDecision>>,
+    cache: Mutex<HashMap<AccessRequest, CachedDecision>>,
 }
 
 /// Maps an HTTP method to an authorization verb.
@@ -98,11 +118,11 @@ fn subresources(path: &str) -> &'static [&'static str] {
     }
 }
 
-fn unknown() -> Refusal {
-    (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())
+fn unauthorized() -> Rejection {
+    Rejection::new(StatusCode::UNAUTHORIZED, "Unauthorized")
 }
 
-pub fn token(headers: &HeaderMap) -> Option<String> {
+pub fn bearer_token(headers: &HeaderMap) -> Option<String> {
     Some(
         headers
             .get(header::AUTHORIZATION)?
@@ -116,54 +136,54 @@ pub fn token(headers: &HeaderMap) -> Option<String> {
 
 impl Authorizer {
     pub fn new(client: Client, node: &str) -> Self {
-        Self { client, node: node.to_owned(), known: Mutex::default() }
+        Self { client, node: node.to_owned(), cache: Mutex::default() }
     }
 
     /// Authenticates and authorizes a request. The bearer token is used only without a client
     /// certificate.
-    pub async fn admit(
+    pub(super) async fn authorize(
         &self,
-        shown: Option<&Subject>,
+        client_subject: Option<&Subject>,
         method: &Method,
         path: &str,
         headers: &HeaderMap,
-    ) -> Result<(), Refusal> {
-        let credential = match shown {
+    ) -> Result<(), Rejection> {
+        let credential = match client_subject {
             Some(subject) if subject.is_master() => return Ok(()),
             Some(subject) => Credential::Certificate(subject.clone()),
-            None => Credential::Token(token(headers).ok_or_else(unknown)?),
+            None => Credential::Token(bearer_token(headers).ok_or_else(unauthorized)?),
         };
         let key = (credential, verb(method), subresources(path));
         let now = Instant::now();
-        if let Some((at, answer)) = self.known.lock().get(&key)
-            && now.duration_since(*at) < CACHE_TTL
+        if let Some(cached) = self.cache.lock().get(&key)
+            && now.duration_since(cached.decided_at) < CACHE_TTL
         {
-            return answer.clone();
+            return cached.result.clone();
         }
-        let answer = match self.review(&key).await {
-            Ok(answer) => answer,
+        let decision = match self.review(&key).await {
+            Ok(decision) => decision,
             Err(error) => {
                 tracing::warn!(%error, "cannot authorize a request with the API server");
-                return Err((StatusCode::SERVICE_UNAVAILABLE, "Authorization error".to_owned()));
+                return Err(Rejection::new(StatusCode::SERVICE_UNAVAILABLE, "Authorization error"));
             }
         };
-        let mut known = self.known.lock();
-        known.retain(|_, (at, _)| now.duration_since(*at) < CACHE_TTL);
-        if known.len() < CACHE_MAX {
-            known.insert(key, (now, answer.clone()));
+        let mut cache = self.cache.lock();
+        cache.retain(|_, cached| now.duration_since(cached.decided_at) < CACHE_TTL);
+        if cache.len() < CACHE_MAX {
+            cache.insert(key, CachedDecision { decided_at: now, result: decision.clone() });
         }
-        answer
+        decision
     }
 
     /// Waits until a token is invalid or cannot be verified, and then forgets the decisions about
     /// it.
-    pub async fn invalidated(&self, token: String) {
+    pub async fn wait_until_invalid(&self, token: String) {
         let credential = Credential::Token(token);
         let mut deadline = tokio::time::Instant::now() + UNVERIFIED_MAX;
         loop {
             let review = async {
                 tokio::time::sleep(REVIEW_INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
-                self.user(&credential).await
+                self.authenticate(&credential).await
             };
             match tokio::time::timeout_at(deadline, review).await {
                 Ok(Ok(Some(_))) => deadline = tokio::time::Instant::now() + UNVERIFIED_MAX,
@@ -171,11 +191,11 @@ impl Authorizer {
                 Ok(Ok(None)) | Err(_) => break,
             }
         }
-        self.known.lock().retain(|(cached, ..), _| *cached != credential);
+        self.cache.lock().retain(|(cached, ..), _| *cached != credential);
     }
 
     /// The credential's UserInfo; `None` for an invalid token.
-    async fn user(&self, credential: &Credential) -> Result<Option<Value>, Error> {
+    async fn authenticate(&self, credential: &Credential) -> Result<Option<Value>, Error> {
         match credential {
             Credential::Certificate(Subject { name, groups }) => {
                 let groups: Vec<&str> =
@@ -188,10 +208,9 @@ impl Authorizer {
                     "kind": "TokenReview",
                     "spec": { "token": token },
                 });
-                let known =
+                let status =
                     self.post("/apis/authentication.k8s.io/v1/tokenreviews", &review).await?;
-                Ok((known["status"]["authenticated"] == true)
-                    .then(|| known["status"]["user"].clone()))
+                Ok((status.authenticated == Some(true)).then_some(status.user))
             }
         }
     }
@@ -199,8 +218,10 @@ impl Authorizer {
     async fn review(
         &self,
         (credential, verb, subresources): &AccessRequest,
-    ) -> Result<Result<(), Refusal>, Error> {
-        let Some(user) = self.user(credential).await? else { return Ok(Err(unknown())) };
+    ) -> Result<Result<(), Rejection>, Error> {
+        let Some(user) = self.authenticate(credential).await? else {
+            return Ok(Err(unauthorized()));
+        };
         for subresource in *subresources {
             let review = json!({
                 "apiVersion": "authorization.k8s.io/v1",
@@ -219,25 +240,27 @@ impl Authorizer {
                     },
                 },
             });
-            let decided =
+            let status =
                 self.post("/apis/authorization.k8s.io/v1/subjectaccessreviews", &review).await?;
-            if decided["status"]["allowed"] == true {
+            if status.allowed == Some(true) {
                 return Ok(Ok(()));
             }
         }
         let name = user["username"].as_str().unwrap_or_default();
-        let all = subresources.join(" ");
-        let words =
-            format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{all}])");
-        Ok(Err((StatusCode::FORBIDDEN, words)))
+        let subresource_list = subresources.join(" ");
+        let message = format!(
+            "Forbidden (user={name}, verb={verb}, resource=nodes, \
+             subresource(s)=[{subresource_list}])"
+        );
+        Ok(Err(Rejection::new(StatusCode::FORBIDDEN, message)))
     }
 
-    async fn post(&self, path: &str, body: &Value) -> Result<Value, Error> {
+    async fn post(&self, path: &str, body: &Value) -> Result<ReviewStatus, Error> {
         let body = body.to_string().into();
-        let answer =
+        let response =
             self.client.request(Method::POST, path.to_owned(), "application/json", body).await?;
         // An unparsable response denies access.
-        Ok(serde_json::from_slice(&answer).unwrap_or_default())
+        Ok(serde_json::from_slice::<Review>(&response).unwrap_or_default().status)
     }
 }
 
@@ -276,7 +299,7 @@ mod tests {
         let authorizer = Authorizer::new(Client::new(Arc::new(Monitors), "test"), "a");
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, "Bearer nobody".parse().unwrap());
-        for (name, group, path, refusal) in [
+        for (name, group, path, expected_status) in [
             ("scraper", "monitors", "/metrics", None),
             ("scraper", "monitors", "/exec/n/p/c", Some(StatusCode::FORBIDDEN)),
             ("scraper", "others", "/metrics", Some(StatusCode::FORBIDDEN)),
@@ -284,12 +307,16 @@ mod tests {
             ("admin", MASTERS, "/exec/n/p/c", None),
         ] {
             let subject = Subject { name: name.to_owned(), groups: vec![group.to_owned()] };
-            let answer = authorizer.admit(Some(&subject), &Method::GET, path, &headers).await;
-            assert_eq!(answer.err().map(|(code, _)| code), refusal, "{name} of {group} at {path}");
+            let decision = authorizer.authorize(Some(&subject), &Method::GET, path, &headers).await;
+            assert_eq!(
+                decision.err().map(|rejection| rejection.status),
+                expected_status,
+                "{name} of {group} at {path}"
+            );
         }
         assert_eq!(
-            authorizer.admit(None, &Method::GET, "/metrics", &headers).await,
-            Err(unknown())
+            authorizer.authorize(None, &Method::GET, "/metrics", &headers).await,
+            Err(unauthorized())
         );
     }
 
@@ -320,7 +347,7 @@ mod tests {
         ] {
             let authorizer = Authorizer::new(Client::new(Arc::new(reviews), "test"), "a");
             assert_eq!(
-                tokio::time::timeout(within, authorizer.invalidated("token".to_owned()))
+                tokio::time::timeout(within, authorizer.wait_until_invalid("token".to_owned()))
                     .await
                     .is_ok(),
                 ends,
@@ -339,8 +366,8 @@ mod tests {
             ("/exec/n/p/c", &["proxy"]),
             ("/containerLogs/n/p/c", &["proxy"]),
         ];
-        for (path, wanted) in cases {
-            assert_eq!(subresources(path), wanted, "{path}");
+        for (path, expected) in cases {
+            assert_eq!(subresources(path), expected, "{path}");
         }
         assert_eq!((verb(&Method::GET), verb(&Method::POST)), ("get", "create"));
     }

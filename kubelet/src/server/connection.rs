@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use http::{Request, Response};
 use hyper::{
@@ -25,17 +26,17 @@ use super::Body;
 
 /// Connections without a request for this long are closed, as in Kubernetes' kubelet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// TCP keepalive idle time, probe interval and probe count. A peer that loses power never closes
-/// its connection.
-const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(15), Duration::from_secs(15), 9);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_PROBES: u32 = 9;
 
-/// Enables `TCP_NODELAY` for small responses, and keepalive to detect dead clients.
+/// Enables `TCP_NODELAY` for small responses, and keepalive to detect dead clients: a peer that
+/// loses power never closes its connection.
 pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
-    let (after, every, times) = KEEPALIVE;
     stream.set_nodelay(true)?;
-    sockopt::set_tcp_keepidle(stream, after)?;
-    sockopt::set_tcp_keepintvl(stream, every)?;
-    sockopt::set_tcp_keepcnt(stream, times)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
     Ok(sockopt::set_socket_keepalive(stream, true)?)
 }
 
@@ -43,7 +44,7 @@ pub fn prepare(stream: &TcpStream) -> std::io::Result<()> {
 struct InFlight(watch::Sender<usize>);
 
 impl InFlight {
-    fn begin(count: &watch::Sender<usize>) -> Self {
+    fn start(count: &watch::Sender<usize>) -> Self {
         count.send_modify(|count| *count += 1);
         Self(count.clone())
     }
@@ -56,12 +57,12 @@ impl Drop for InFlight {
 }
 
 /// A response body that holds its request's in-flight guard.
-struct Counted {
+struct GuardedBody {
     body: Body,
-    _under_way: InFlight,
+    _in_flight: InFlight,
 }
 
-impl hyper::body::Body for Counted {
+impl hyper::body::Body for GuardedBody {
     type Data = Bytes;
     type Error = std::io::Error;
 
@@ -81,29 +82,31 @@ impl hyper::body::Body for Counted {
     }
 }
 
-/// Serves a connection, with `answer` as the request handler.
-pub async fn serve<S, F>(stream: S, answer: impl Fn(Request<Incoming>) -> F) -> Result<(), String>
+/// Serves a connection, with `handler` as the request handler.
+pub async fn serve<S, F>(stream: S, handler: impl Fn(Request<Incoming>) -> F) -> anyhow::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     F: Future<Output = Response<Body>> + Send + 'static,
 {
     let count = watch::Sender::new(0);
     let service = service_fn(|request| {
-        let under_way = InFlight::begin(&count);
-        let answer = answer(request);
+        let in_flight = InFlight::start(&count);
+        let response = handler(request);
         async move {
-            Ok::<_, Infallible>(answer.await.map(|body| Counted { body, _under_way: under_way }))
+            Ok::<_, Infallible>(
+                response.await.map(|body| GuardedBody { body, _in_flight: in_flight }),
+            )
         }
     });
     let builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
     tokio::select! {
-        served = builder.serve_connection_with_upgrades(TokioIo::new(stream), service) => served.map_err(|error| error.to_string()),
-        () = idle(count.subscribe()) => Ok(()),
+        served = builder.serve_connection_with_upgrades(TokioIo::new(stream), service) => served.map_err(|error| anyhow!(error)),
+        () = wait_until_idle(count.subscribe()) => Ok(()),
     }
 }
 
 /// Returns once no request has been in flight for `IDLE_TIMEOUT`.
-async fn idle(mut count: watch::Receiver<usize>) {
+async fn wait_until_idle(mut count: watch::Receiver<usize>) {
     loop {
         let is_idle = *count.borrow_and_update() == 0;
         // The sender lives as long as the connection.
@@ -125,21 +128,21 @@ mod tests {
     use super::*;
     use crate::server::text;
 
-    /// Sends `says` and returns everything received until the connection closes. Panics after an
+    /// Sends `request` and returns everything received until the connection closes. Panics after an
     /// hour.
-    async fn exchange(says: &[u8]) -> String {
-        let (near, mut far) = tokio::io::duplex(4096);
+    async fn exchange(request: &[u8]) -> String {
+        let (server_io, mut client_io) = tokio::io::duplex(4096);
         let slow = |_| async {
             tokio::time::sleep(10 * IDLE_TIMEOUT).await;
             text(StatusCode::OK, "late")
         };
         let client = async {
-            far.write_all(says).await.unwrap();
+            client_io.write_all(request).await.unwrap();
             let mut received = String::new();
-            far.read_to_string(&mut received).await.unwrap();
+            client_io.read_to_string(&mut received).await.unwrap();
             received
         };
-        let both = async { tokio::join!(serve(near, slow), client).1 };
+        let both = async { tokio::join!(serve(server_io, slow), client).1 };
         tokio::time::timeout(Duration::from_secs(3600), both).await.unwrap()
     }
 

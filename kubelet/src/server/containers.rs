@@ -15,43 +15,45 @@ use crate::{
 
 /// Returns the newest started container with this name or, if `previous` is set, the container in
 /// the status's `lastState`. During restart backoff both are the same container.
+#[deprecated(note = "choose=>select")]
 pub fn choose(
     pod: &Pod,
     name: &str,
     previous: bool,
     containers: Vec<Container>,
 ) -> Option<Container> {
-    let is_ours = |container: &Container| {
+    let is_match = |container: &Container| {
         container.name == name
             && container
                 .labels
                 .get("io.kubernetes.pod.uid")
-                .is_some_and(|own| own == model::uid(pod))
+                .is_some_and(|uid| uid == model::uid(pod))
     };
-    let mut ours = containers
+    let mut candidates = containers
         .into_iter()
-        .filter(is_ours)
+        .filter(is_match)
         .filter(|container| container.state != ContainerState::Created);
     if previous {
-        let last = last_ended(pod, name)?;
-        return ours.find(|container| container.id == last);
+        let last = last_terminated_id(pod, name)?;
+        return candidates.find(|container| container.id == last);
     }
-    ours.max_by_key(|container| container.attempt)
+    candidates.max_by_key(|container| container.attempt)
 }
 
-/// Like `choose`, but reconstructs the container and its log path from the pod's status. A power
+/// Like `select`, but reconstructs the container and its log path from the pod's status. A power
 /// loss removes containers from the runtime, but their logs remain.
+#[deprecated(note = "lost=>reconstruct_from_status")]
 pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Container> {
     let newest = container_from_status(status(pod, name)?)?;
-    let is_newest = !previous || last_ended(pod, name)? == newest.id;
+    let is_newest = !previous || last_terminated_id(pod, name)? == newest.id;
     let attempt = if is_newest { newest.attempt } else { newest.attempt.checked_sub(1)? };
     Some(Container { attempt, log_path: logs.join(config::log_path(name, attempt)), ..newest })
 }
 
 /// The ID of the container in `lastState.terminated`.
-fn last_ended<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
-    let ended = status(pod, name)?.last_state.as_ref()?.terminated.as_ref()?;
-    runtime_id(ended.container_id.as_deref()?)
+fn last_terminated_id<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
+    let terminated = status(pod, name)?.last_state.as_ref()?.terminated.as_ref()?;
+    runtime_id(terminated.container_id.as_deref()?)
 }
 
 fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
@@ -65,7 +67,7 @@ fn status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerStatus> {
 }
 
 /// The error message for a missing container, matching Kubernetes.
-pub fn absence(pod: &Pod, name: &str) -> String {
+pub fn not_found_message(pod: &Pod, name: &str) -> String {
     let container = format!("container \"{name}\" in pod \"{}\"", model::name(pod));
     let Some(status) = status(pod, name) else { return format!("{container} is not available") };
     if status.state.as_ref().is_some_and(|state| state.terminated.is_some()) {
@@ -128,17 +130,17 @@ mod tests {
             lost(&serde_json::from_value(pod).unwrap(), "c", previous, "/l".as_ref())
                 .map(|container| container.log_path)
         };
-        let ended = |id: &str| {
+        let terminated = |id: &str| {
             json!({
                 "terminated": {"exitCode": 137, "containerID": format!("kontiki://{id}")},
             })
         };
         let path = |attempt: u32| Some(std::path::PathBuf::from(format!("/l/c/{attempt}.log")));
-        assert_eq!(log(ended("b"), json!({}), false), path(3));
-        assert_eq!(log(ended("b"), json!({}), true), None);
-        assert_eq!(log(json!({"running": {}}), ended("a"), true), path(2));
+        assert_eq!(log(terminated("b"), json!({}), false), path(3));
+        assert_eq!(log(terminated("b"), json!({}), true), None);
+        assert_eq!(log(json!({"running": {}}), terminated("a"), true), path(2));
         assert_eq!(
-            log(json!({"waiting": {}}), ended("b"), true),
+            log(json!({"waiting": {}}), terminated("b"), true),
             path(3),
             "the container has not restarted yet"
         );
@@ -151,11 +153,11 @@ mod tests {
             "status": {"containerStatuses": [status]},
         });
         let pod: Pod = serde_json::from_value(pod).unwrap();
-        let of = |previous| {
+        let reconstruct = |previous| {
             choose(&pod, "c", previous, containers.to_vec()).map(|container| container.id)
         };
         assert_eq!(
-            (of(false).as_deref(), of(true).as_deref()),
+            (reconstruct(false).as_deref(), reconstruct(true).as_deref()),
             (Some(newest), previous),
             "{status}"
         );
@@ -163,12 +165,12 @@ mod tests {
 
     #[test]
     fn missing_container_error_gives_the_reason() {
-        let words = |status: Value| {
+        let message = |status: Value| {
             let pod = json!({"metadata": {"name": "p"}, "status": {"containerStatuses": status}});
-            absence(&serde_json::from_value(pod).unwrap(), "c")
+            not_found_message(&serde_json::from_value(pod).unwrap(), "c")
         };
         let in_state = |state: Value| {
-            words(json!([{
+            message(json!([{
                 "name": "c",
                 "image": "",
                 "imageID": "",
@@ -179,7 +181,7 @@ mod tests {
         };
         let container = "container \"c\" in pod \"p\" is";
         assert_eq!(
-            words(json!([])),
+            message(json!([])),
             format!("{container} not available"),
             "pod rejected by kubelet admission"
         );
@@ -213,7 +215,7 @@ mod tests {
                 "lastState": last,
             })
         };
-        let ended = |id: &str| {
+        let terminated = |id: &str| {
             json!({
                 "terminated": {"exitCode": 1, "containerID": format!("kontiki://{id}")},
             })
@@ -222,10 +224,10 @@ mod tests {
         let first = container("a", 0, ContainerState::Exited);
         let second = container("b", 1, ContainerState::Exited);
         let running = container("b", 1, ContainerState::Running);
-        check(status(crashed(), ended("a")), std::slice::from_ref(&first), "a", Some("a"));
-        check(status(crashed(), ended("b")), &[first.clone(), second], "b", Some("b"));
+        check(status(crashed(), terminated("a")), std::slice::from_ref(&first), "a", Some("a"));
+        check(status(crashed(), terminated("b")), &[first.clone(), second], "b", Some("b"));
         check(
-            status(json!({"running": {}}), ended("a")),
+            status(json!({"running": {}}), terminated("a")),
             &[first, running.clone()],
             "b",
             Some("a"),

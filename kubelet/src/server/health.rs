@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const CHECKS: [&str; 3] = ["ping", "log", "syncloop"];
 
 /// Number of health check requests.
-static CHECKED: AtomicU64 = AtomicU64::new(0);
+static REQUEST_COUNT: AtomicU64 = AtomicU64::new(0);
 
 /// The response body for `/healthz` or a subpath; `None` for an unknown check.
-pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
-    CHECKED.fetch_add(1, Ordering::Relaxed);
-    match below {
+pub fn healthz(subpath: &[&str], is_verbose: bool) -> Option<String> {
+    REQUEST_COUNT.fetch_add(1, Ordering::Relaxed);
+    match subpath {
         [] if is_verbose => Some(
             CHECKS.iter().map(|name| format!("[+]{name} ok\n")).collect::<String>()
                 + "healthz check passed\n",
@@ -24,13 +24,13 @@ pub fn answer(below: &[&str], is_verbose: bool) -> Option<String> {
 /// The health checks as service level indicator (SLI) metrics.
 /// <https://kubernetes.io/docs/reference/instrumentation/slis/>
 pub fn slis() -> String {
-    let checked = CHECKED.load(Ordering::Relaxed);
-    let now = CHECKS
+    let request_count = REQUEST_COUNT.load(Ordering::Relaxed);
+    let gauges = CHECKS
         .map(|name| format!("kubernetes_healthcheck{{name=\"{name}\",type=\"healthz\"}} 1\n"));
-    let all = CHECKS.map(|name| {
+    let counters = CHECKS.map(|name| {
         format!(
             "kubernetes_healthchecks_total{{name=\"{name}\",status=\"success\",type=\"healthz\"}} \
-             {checked}\n"
+             {request_count}\n"
         )
     });
     format!(
@@ -41,8 +41,8 @@ pub fn slis() -> String {
          healthcheck.\n\
          # TYPE kubernetes_healthchecks_total counter\n\
          {}",
-        now.concat(),
-        all.concat()
+        gauges.concat(),
+        counters.concat()
     )
 }
 
@@ -54,11 +54,11 @@ mod tests {
     fn healthz_reports_all_checks_as_passing() {
         let verbose = "[+]ping ok\n[+]log ok\n[+]syncloop ok\nhealthz check passed\n";
         assert_eq!(
-            (answer(&[], false).as_deref(), answer(&[], true).as_deref()),
+            (healthz(&[], false).as_deref(), healthz(&[], true).as_deref()),
             (Some("ok"), Some(verbose))
         );
         assert_eq!(
-            (answer(&["syncloop"], false).as_deref(), answer(&["other"], false)),
+            (healthz(&["syncloop"], false).as_deref(), healthz(&["other"], false)),
             (Some("ok"), None)
         );
         assert!(slis().contains("\nkubernetes_healthcheck{name=\"ping\",type=\"healthz\"} 1\n"));

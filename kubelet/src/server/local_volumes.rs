@@ -10,7 +10,7 @@ use super::{Body, json, text};
 use crate::{Options, volumes::local};
 
 /// Handles a request for the named volume's directory.
-pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<Body> {
+pub async fn serve(options: &Options, method: &Method, name: &str) -> Response<Body> {
     if let Some(reason) = names::dns_subdomain(name).first() {
         return text(
             StatusCode::BAD_REQUEST,
@@ -19,27 +19,27 @@ pub async fn answer(options: &Options, method: &Method, name: &str) -> Response<
     }
     let root = options.root.clone();
     let volume = name.to_owned();
-    let is_deleted = *method == Method::DELETE;
-    let is_read = *method == Method::GET;
+    let is_delete = *method == Method::DELETE;
+    let is_get = *method == Method::GET;
     let work = move || {
-        if is_read {
+        if is_get {
             return root
                 .join(local::DIRECTORY)
                 .join(volume)
                 .try_exists()
                 .map(|exists| serde_json::json!({ "exists": exists }));
         }
-        if is_deleted {
+        if is_delete {
             return local::mark_deleted(&root, &volume).map(|()| serde_json::json!({}));
         }
         local::make(&root, &volume).map(|path| serde_json::json!({ "path": path }))
     };
-    let done = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
-    if is_deleted {
+    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
+    if is_delete {
         local::sweep_in_background(options.root.clone());
     }
-    done.map_or_else(
+    result.map_or_else(
         |error| text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
-        |answer| json(&answer),
+        |body| json(&body),
     )
 }

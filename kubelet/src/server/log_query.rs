@@ -16,8 +16,8 @@ use serde_json::json;
 use tokio::{fs::File, io::AsyncReadExt, time::timeout};
 
 use super::{
-    Body, Query,
-    system_logs::{self, Reader, inside, stream},
+    Body, Query, Rejection,
+    system_logs::{self, Reader, resolve_within, stream},
     text,
 };
 
@@ -41,23 +41,23 @@ struct LogQuery {
     pattern: String,
 }
 
-/// Status and message of a rejection: 400 if parsing fails, 406 if validation fails.
-type Refusal = (StatusCode, String);
-
-fn refuse(code: StatusCode, errors: &[FieldError]) -> Result<(), Refusal> {
+fn reject_if_any(code: StatusCode, errors: &[FieldError]) -> Result<(), Rejection> {
     match errors {
         [] => Ok(()),
-        [one] => Err((code, format!("{one}\n"))),
-        many => Err((
+        [error] => Err(Rejection::new(code, format!("{error}\n"))),
+        _ => Err(Rejection::new(
             code,
-            format!("[{}]\n", many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+            format!(
+                "[{}]\n",
+                errors.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+            ),
         )),
     }
 }
 
 impl LogQuery {
     /// Parses the parameters. Returns the default value if none is set.
-    fn parse(query: &Query) -> Result<Self, Refusal> {
+    fn parse(query: &Query) -> Result<Self, Rejection> {
         let mut errors = Vec::new();
         let queries = query.all("query");
         // A name with a slash refers to a file.
@@ -87,7 +87,7 @@ impl LogQuery {
         };
         let boot = number("boot");
         let lines = number("tailLines");
-        refuse(StatusCode::BAD_REQUEST, &errors)?;
+        reject_if_any(StatusCode::BAD_REQUEST, &errors)?;
         let pattern = query.get("pattern").unwrap_or_default().to_owned();
         Ok(Self { services, files, since, until, lines, boot, pattern })
     }
@@ -99,12 +99,13 @@ impl LogQuery {
     }
 
     /// Validates the parameters and their combination.
-    fn check(&self) -> Result<(), Refusal> {
+    fn validate(&self) -> Result<(), Rejection> {
         let mut errors = Vec::new();
         let mut invalid = |field: &str, value: serde_json::Value, detail: &str| {
             errors.push(FieldError::invalid(field, &value, detail));
         };
-        let is_safe = |letter: char| letter.is_ascii_alphanumeric() || "-_.:@".contains(letter);
+        let is_safe =
+            |character: char| character.is_ascii_alphanumeric() || "-_.:@".contains(character);
         for name in &self.services {
             if name.len() > NAME_MAX {
                 invalid("query", json!(name), "length must be less than 256");
@@ -137,11 +138,11 @@ impl LogQuery {
         if let Err(error) = Regex::new(&self.pattern) {
             invalid("pattern", json!(self.pattern), &error.to_string());
         }
-        refuse(StatusCode::NOT_ACCEPTABLE, &errors)
+        reject_if_any(StatusCode::NOT_ACCEPTABLE, &errors)
     }
 
     /// The arguments for `journalctl`.
-    fn arguments(&self) -> Vec<String> {
+    fn journalctl_arguments(&self) -> Vec<String> {
         let mut arguments =
             vec!["--utc".to_owned(), "--no-pager".to_owned(), "--output=short-precise".to_owned()];
         let time = |time: Timestamp| time.strftime("%Y-%m-%d %H:%M:%S").to_string();
@@ -158,43 +159,46 @@ impl LogQuery {
 }
 
 /// Handles a log query; `None` if the request has only a path and no query.
-pub async fn answer(directory: &Path, path: &str, query: &Query) -> Option<Response<Body>> {
-    let wanted = match LogQuery::parse(query) {
-        Ok(wanted) if wanted == LogQuery::default() => return None,
-        Ok(wanted) => wanted,
-        Err((code, message)) => return Some(text(code, message)),
+pub async fn serve(directory: &Path, path: &str, query: &Query) -> Option<Response<Body>> {
+    let log_query = match LogQuery::parse(query) {
+        Ok(log_query) if log_query == LogQuery::default() => return None,
+        Ok(log_query) => log_query,
+        Err(rejection) => return Some(rejection.into_response()),
     };
     if path.trim_matches('/') != "logs" {
         return Some(text(StatusCode::NOT_ACCEPTABLE, "path not allowed in query mode\n"));
     }
-    if let Err((code, message)) = wanted.check() {
-        return Some(text(code, message));
+    if let Err(rejection) = log_query.validate() {
+        return Some(rejection.into_response());
     }
-    if let Some(file) = wanted.files.first() {
+    if let Some(file) = log_query.files.first() {
         return Some(
-            system_logs::answer(
+            system_logs::serve(
                 directory,
                 &format!("/logs/{}", file.replace('\\', "/").trim_matches('/')),
             )
             .await,
         );
     }
-    Some(of_services(directory, &wanted).await)
+    Some(serve_services(directory, &log_query).await)
 }
 
-async fn of_services(directory: &Path, wanted: &LogQuery) -> Response<Body> {
-    let known = known_to_journald().await;
-    let in_files: Vec<&String> =
-        wanted.services.iter().filter(|name| !known.contains(&format!("{name}.service"))).collect();
+async fn serve_services(directory: &Path, log_query: &LogQuery) -> Response<Body> {
+    let units = list_journald_units().await;
+    let in_files: Vec<&String> = log_query
+        .services
+        .iter()
+        .filter(|name| !units.contains(&format!("{name}.service")))
+        .collect();
     if in_files.is_empty() {
-        return match from_journald(wanted) {
+        return match read_journal(log_query) {
             Ok(reader) => stream(reader),
             Err(error) => {
                 text(StatusCode::OK, format!("\nerror: journal output not available: {error}\n"))
             }
         };
     }
-    if wanted.has_options() {
+    if log_query.has_options() {
         let names = in_files.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" ");
         let message = format!(
             "\n\
@@ -203,38 +207,38 @@ async fn of_services(directory: &Path, wanted: &LogQuery) -> Response<Body> {
         );
         return text(StatusCode::OK, message);
     }
-    let mut all: Reader = Box::new(tokio::io::empty());
+    let mut combined: Reader = Box::new(tokio::io::empty());
     for name in in_files {
-        all =
-            match file_of(directory, name).await {
-                Some(file) => Box::new(all.chain(file)),
-                None => Box::new(all.chain(std::io::Cursor::new(
+        combined =
+            match open_log_file(directory, name).await {
+                Some(file) => Box::new(combined.chain(file)),
+                None => Box::new(combined.chain(std::io::Cursor::new(
                     format!("\nlog not found for {name}\n").into_bytes(),
                 ))),
             };
     }
-    stream(all)
+    stream(combined)
 }
 
 /// Opens a service's log file, trying the conventional names.
-async fn file_of(directory: &Path, name: &str) -> Option<File> {
-    for place in [name.to_owned(), format!("{name}.log"), format!("{name}/{name}.log")] {
-        if let Ok(found) = inside(directory, &place).await
-            && found.is_file()
+async fn open_log_file(directory: &Path, name: &str) -> Option<File> {
+    for relative_path in [name.to_owned(), format!("{name}.log"), format!("{name}/{name}.log")] {
+        if let Ok(path) = resolve_within(directory, &relative_path).await
+            && path.is_file()
         {
-            return File::open(found).await.ok();
+            return File::open(path).await.ok();
         }
     }
     None
 }
 
 /// The units that have journal entries, one per line; empty without journald.
-async fn known_to_journald() -> String {
-    let printed = kontiki_host::environment::async_command("journalctl")
+async fn list_journald_units() -> String {
+    let output = kontiki_host::environment::async_command("journalctl")
         .args(["--field", "_SYSTEMD_UNIT"])
         .kill_on_drop(true)
         .output();
-    match timeout(JOURNALD_TIMEOUT, printed).await {
+    match timeout(JOURNALD_TIMEOUT, output).await {
         Ok(Ok(listing)) if listing.status.success() => {
             String::from_utf8_lossy(&listing.stdout).into_owned()
         }
@@ -242,10 +246,10 @@ async fn known_to_journald() -> String {
     }
 }
 
-fn from_journald(wanted: &LogQuery) -> std::io::Result<Reader> {
+fn read_journal(log_query: &LogQuery) -> std::io::Result<Reader> {
     let mut command = kontiki_host::environment::async_command("journalctl");
     command
-        .args(wanted.arguments())
+        .args(log_query.journalctl_arguments())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
@@ -263,40 +267,45 @@ mod tests {
 
     use super::{super::query, *};
 
-    async fn ask(directory: &Path, path: &str, pairs: &[(&str, &str)]) -> Option<(u16, String)> {
-        let answer = answer(directory, path, &query(pairs)).await?;
-        let code = answer.status().as_u16();
+    async fn send_query(
+        directory: &Path,
+        path: &str,
+        pairs: &[(&str, &str)],
+    ) -> Option<(u16, String)> {
+        let serve = serve(directory, path, &query(pairs)).await?;
+        let code = serve.status().as_u16();
         Some((
             code,
-            String::from_utf8(answer.into_body().collect().await.unwrap().to_bytes().to_vec())
+            String::from_utf8(serve.into_body().collect().await.unwrap().to_bytes().to_vec())
                 .unwrap(),
         ))
     }
 
     #[tokio::test]
     async fn log_files_are_found_by_service_name() {
-        let place = tempfile::tempdir().unwrap();
-        std::fs::create_dir(place.path().join("kontiki-b")).unwrap();
-        std::fs::write(place.path().join("kontiki-a.log"), "a said\n").unwrap();
-        std::fs::write(place.path().join("kontiki-b/kontiki-b.log"), "b said\n").unwrap();
-        let ask = async |pairs: &[(&str, &str)]| ask(place.path(), "/logs/", pairs).await;
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("kontiki-b")).unwrap();
+        std::fs::write(root.path().join("kontiki-a.log"), "a said\n").unwrap();
+        std::fs::write(root.path().join("kontiki-b/kontiki-b.log"), "b said\n").unwrap();
+        let send_query =
+            async |pairs: &[(&str, &str)]| send_query(root.path(), "/logs/", pairs).await;
         let both = [("query", "kontiki-a"), ("query", "kontiki-b"), ("query", "kontiki-c")];
         assert_eq!(
-            ask(&both).await.unwrap(),
+            send_query(&both).await.unwrap(),
             (200, "a said\nb said\n\nlog not found for kontiki-c\n".to_owned())
         );
         assert_eq!(
-            ask(&[("query", "/kontiki-a.log")]).await.unwrap(),
+            send_query(&[("query", "/kontiki-a.log")]).await.unwrap(),
             (200, "a said\n".to_owned())
         );
-        assert_eq!(ask(&[]).await, None, "a request without parameters is not a log query");
-        let (code, body) = ask(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
+        assert_eq!(send_query(&[]).await, None, "a request without parameters is not a log query");
+        let (code, body) = send_query(&[("query", "kontiki-a"), ("tailLines", "1")]).await.unwrap();
         assert!(code == 200 && body.contains("try without specifying options"), "{body}");
     }
 
     #[tokio::test]
     async fn invalid_queries_are_rejected() {
-        let place = tempfile::tempdir().unwrap();
+        let root = tempfile::tempdir().unwrap();
         for (pairs, code, part) in [
             (&[("query", " ")][..], 400, "query cannot be empty"),
             (
@@ -310,10 +319,10 @@ mod tests {
             (&[("query", "a"), ("boot", "1")], 406, "must be less than 1"),
             (&[("tailLines", "1")], 406, "cannot be empty with options"),
         ] {
-            let (found, body) = ask(place.path(), "/logs/", pairs).await.unwrap();
+            let (found, body) = send_query(root.path(), "/logs/", pairs).await.unwrap();
             assert!(found == code && body.contains(part), "{pairs:?}: {found} {body}");
         }
-        assert_eq!(ask(place.path(), "/logs/pods/", &[("query", "a")]).await.unwrap().0, 406);
+        assert_eq!(send_query(root.path(), "/logs/pods/", &[("query", "a")]).await.unwrap().0, 406);
     }
 
     #[test]
@@ -325,9 +334,9 @@ mod tests {
             ("pattern", "x"),
             ("boot", "-1"),
         ];
-        let wanted = LogQuery::parse(&query(&pairs)).unwrap();
+        let log_query = LogQuery::parse(&query(&pairs)).unwrap();
         assert_eq!(
-            wanted.arguments()[3..],
+            log_query.journalctl_arguments()[3..],
             ["--since=2026-01-02 03:04:05", "--lines=5", "--unit=a", "--grep=x", "--boot=-1"]
                 .map(str::to_owned)
         );

@@ -24,6 +24,7 @@ pub use self::streams::spdy::fuzz;
 
 use std::{sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Empty, Full, combinators::UnsyncBoxBody};
@@ -43,7 +44,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::streams::spdy;
-pub use self::{logs::last_lines, system_logs::folder as log_folder};
+pub use self::{logs::last_lines, system_logs::log_folder};
 use crate::{
     Error, Options,
     pods::{Pods, config, model},
@@ -91,11 +92,29 @@ struct Shared {
     /// CPU usage rates for the Summary API.
     rates: Mutex<stats::Rates>,
     /// The registry for `/metrics`.
-    counted: Registry,
+    metrics_registry: Registry,
     /// The registry for `/metrics/probes`.
-    probes: Registry,
+    probe_registry: Registry,
     /// When the kubelet was started.
+    #[deprecated(note = "started=>started_at")]
     started: jiff::Timestamp,
+}
+
+/// The status code and message of a rejected request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rejection {
+    status: StatusCode,
+    message: String,
+}
+
+impl Rejection {
+    fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
+    fn into_response(self) -> Response<Body> {
+        text(self.status, self.message)
+    }
 }
 
 /// Builds a plain text response.
@@ -136,25 +155,25 @@ impl Server {
         let auth = auth::Authorizer::new(options.client.clone(), &options.node_name);
         let runtime = Arc::clone(&options.runtime);
         let rates = Mutex::default();
-        let mut counted = Registry::default();
-        process::register(&mut counted);
-        crate::metrics::register(&mut counted);
-        kontiki_client::metrics::register(&mut counted);
-        let mut probes = Registry::default();
-        crate::metrics::register_probes(&mut probes);
+        let mut metrics_registry = Registry::default();
+        process::register(&mut metrics_registry);
+        crate::metrics::register(&mut metrics_registry);
+        kontiki_client::metrics::register(&mut metrics_registry);
+        let mut probe_registry = Registry::default();
+        crate::metrics::register_probes(&mut probe_registry);
         let started = jiff::Timestamp::now();
         let options = options.clone();
-        let strangers = Semaphore::new(UNTRUSTED_CONNECTIONS_MAX);
+        let untrusted_connections = Semaphore::new(UNTRUSTED_CONNECTIONS_MAX);
         let shared = Arc::new(Shared {
             runtime,
             pods,
             options,
             auth,
             trust,
-            untrusted_connections: strangers,
+            untrusted_connections: untrusted_connections,
             rates,
-            counted,
-            probes,
+            metrics_registry,
+            probe_registry,
             started,
         });
         Ok(Self { listener, shared })
@@ -167,7 +186,7 @@ impl Server {
             Err(error) => return tracing::error!(%error, "cannot serve the kubelet's API"),
         };
         tokio::spawn(
-            cancel.clone().run_until_cancelled_owned(follow_trust(Arc::clone(&self.shared))),
+            cancel.clone().run_until_cancelled_owned(watch_trust(Arc::clone(&self.shared))),
         );
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         loop {
@@ -182,8 +201,8 @@ impl Server {
             let Ok(handshake) = Arc::clone(&handshakes).acquire_owned().await else { return };
             let shared = Arc::clone(&self.shared);
             tokio::spawn(async move {
-                if let Err(error) = connect(shared, stream, handshake).await {
-                    tracing::debug!(%peer, error, "a connection ended");
+                if let Err(error) = serve_connection(shared, stream, handshake).await {
+                    tracing::debug!(%peer, error = error.to_string(), "a connection ended");
                 }
             });
         }
@@ -191,78 +210,79 @@ impl Server {
 }
 
 /// Keeps the client CAs and the revocations up to date. Never returns.
-async fn follow_trust(shared: Arc<Shared>) {
+async fn watch_trust(shared: Arc<Shared>) {
     let Shared { options, trust, .. } = &*shared;
     let save_error = &options.health.revocations_error;
-    let mut following = Box::pin(revocations::follow(
+    let mut revocation_watch = Box::pin(revocations::watch_and_save(
         &options.client,
         &options.revocations,
         &trust.revocations,
         save_error,
     ));
-    while tokio::time::timeout(reload::POLL, &mut following).await.is_err() {
+    while tokio::time::timeout(reload::POLL, &mut revocation_watch).await.is_err() {
         trust.refresh();
     }
 }
 
-async fn connect(
+async fn serve_connection(
     shared: Arc<Shared>,
     stream: TcpStream,
     handshake: OwnedSemaphorePermit,
-) -> Result<(), String> {
-    connection::prepare(&stream).map_err(|error| error.to_string())?;
+) -> anyhow::Result<()> {
+    connection::prepare(&stream)?;
     let current = shared.trust.refresh();
-    let shaken = tokio::time::timeout(HANDSHAKE_TIMEOUT, current.acceptor.accept(stream)).await;
+    let accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, current.acceptor.accept(stream)).await;
     drop(handshake);
-    let stream =
-        shaken.map_err(|_| "TLS handshake timed out")?.map_err(|error| error.to_string())?;
+    let stream = accepted.map_err(|_| anyhow!("TLS handshake timed out"))??;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-    let (subject, withdrawn) = shared.trust.identify(chain, current);
+    let (subject, trust_revoked) = shared.trust.identify(chain, current);
     let (token_streams, must_close) = token_streams::TokenStreams::new();
     let stream = Interruptible::new(stream, async move {
         tokio::select! {
-            () = withdrawn => {}
+            () = trust_revoked => {}
             () = must_close => {}
         }
     });
-    let has_room = subject.as_ref().is_some_and(auth::Subject::is_exempt_from_connection_limit);
-    let _room = if has_room {
+    let is_exempt = subject.as_ref().is_some_and(auth::Subject::is_exempt_from_connection_limit);
+    let _permit = if is_exempt {
         None
     } else {
         Some(
             shared
                 .untrusted_connections
                 .try_acquire()
-                .map_err(|_| "too many untrusted connections")?,
+                .map_err(|_| anyhow!("too many untrusted connections"))?,
         )
     };
-    let answer = |request: Request<Incoming>| {
+    let handler = |request: Request<Incoming>| {
         let shared = Arc::clone(&shared);
         let subject = subject.clone();
         let token_streams = token_streams.clone();
         async move {
             let is_head = request.method() == Method::HEAD;
-            let token = auth::token(request.headers()).filter(|_| subject.is_none());
-            let mut answer = shared.handle(request, subject.as_ref()).await;
+            let token = auth::bearer_token(request.headers()).filter(|_| subject.is_none());
+            let mut response = shared.handle(request, subject.as_ref()).await;
             if let Some(token) = token {
-                answer = token_streams
-                    .limit(answer, Box::pin(async move { shared.auth.invalidated(token).await }));
+                response = token_streams.limit(
+                    response,
+                    Box::pin(async move { shared.auth.wait_until_invalid(token).await }),
+                );
             }
             // hyper strips the body of a HEAD response only for HTTP/1.
             if is_head {
-                *answer.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
+                *response.body_mut() = Empty::new().map_err(|never| match never {}).boxed_unsync();
             }
-            answer
+            response
         }
     };
-    connection::serve(stream, answer).await
+    connection::serve(stream, handler).await
 }
 
-/// Query parameters. `get` returns the last value of a name, `all` every value.
+/// Query parameters. `get` returns the last value of a name, `get_all` every value.
 struct Query(Vec<(String, String)>);
 
 impl Query {
-    fn of(request: &Request<Incoming>) -> Self {
+    fn from_request(request: &Request<Incoming>) -> Self {
         let query = request.uri().query().unwrap_or_default();
         Self(url::form_urlencoded::parse(query.as_bytes()).into_owned().collect())
     }
@@ -271,10 +291,11 @@ impl Query {
         self.0.iter().rev().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    fn is(&self, names: &[&str]) -> bool {
+    fn is_true(&self, names: &[&str]) -> bool {
         names.iter().any(|name| matches!(self.get(name), Some("1" | "true")))
     }
 
+    #[deprecated(note = "all=>get_all")]
     fn all(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(key, _)| key == name).map(|(_, value)| value.clone()).collect()
     }
@@ -288,37 +309,40 @@ impl Shared {
     ) -> Response<Body> {
         let path = request.uri().path().to_owned();
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-        if let Err(refusal) =
-            self.auth.admit(subject, request.method(), &path, request.headers()).await
+        if let Err(rejection) =
+            self.auth.authorize(subject, request.method(), &path, request.headers()).await
         {
-            return text(refusal.0, refusal.1);
+            return rejection.into_response();
         }
-        let query = Query::of(&request);
+        let query = Query::from_request(&request);
         let method =
             if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
         match (&method, parts.as_slice()) {
-            (&Method::GET, ["healthz", below @ ..]) => {
-                match health::answer(below, query.get("verbose").is_some()) {
-                    Some(answer) => text(StatusCode::OK, answer),
+            (&Method::GET, ["healthz", subpath @ ..]) => {
+                match health::healthz(subpath, query.get("verbose").is_some()) {
+                    Some(response) => text(StatusCode::OK, response),
                     None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
                 }
             }
-            (&Method::GET, ["pods"]) => self.list(),
+            (&Method::GET, ["pods"]) => self.list_pods(),
             (&Method::GET, ["containerLogs", namespace, pod, container]) => {
-                match self.container(namespace, pod, container, query.is(&["previous"])).await {
-                    Ok(found) => logs::answer(&self.runtime, found, &query),
-                    Err(refusal) => refusal,
+                match self
+                    .container_for_logs(namespace, pod, container, query.is_true(&["previous"]))
+                    .await
+                {
+                    Ok(resolved) => logs::serve(&self.runtime, resolved, &query),
+                    Err(rejection) => rejection,
                 }
             }
             (&Method::GET | &Method::POST, ["exec", namespace, pod, container]) => {
-                match self.running(namespace, pod, container).await {
-                    Some(found) => self.exec(found, &query, request),
+                match self.running_container(namespace, pod, container).await {
+                    Some(resolved) => self.exec(resolved, &query, request),
                     None => no_container(container),
                 }
             }
             (&Method::GET | &Method::POST, ["attach", namespace, pod, container]) => {
-                match self.running(namespace, pod, container).await {
-                    Some(found) => self.attach(found, &query, request),
+                match self.running_container(namespace, pod, container).await {
+                    Some(resolved) => self.attach(resolved, &query, request),
                     None => {
                         let message =
                             format!("container {container} not found in pod {pod}_{namespace}");
@@ -327,23 +351,23 @@ impl Shared {
                 }
             }
             (&Method::POST, ["run", namespace, pod, container]) => {
-                match self.running(namespace, pod, container).await {
-                    Some(found) => self.run(&found, &query).await,
+                match self.running_container(namespace, pod, container).await {
+                    Some(resolved) => self.run(&resolved, &query).await,
                     None => no_container(container),
                 }
             }
             (&Method::GET | &Method::POST, ["portForward", namespace, pod]) => {
-                match self.sandbox(namespace, pod).await {
-                    Ok(target) => streams::port_forward::answer(target, &query, request),
-                    Err(refusal) => refusal,
+                match self.port_forward_target(namespace, pod).await {
+                    Ok(target) => streams::port_forward::serve(target, &query, request),
+                    Err(rejection) => rejection,
                 }
             }
-            (&Method::GET, ["runningpods"]) => self.list(),
+            (&Method::GET, ["runningpods"]) => self.list_pods(),
             (&Method::GET | &Method::POST | &Method::DELETE, ["localVolumes", name]) => {
-                local_volumes::answer(&self.options, request.method(), name).await
+                local_volumes::serve(&self.options, request.method(), name).await
             }
-            (&Method::GET, ["logs", ..]) => self.system_logs(&path, &query).await,
-            (&Method::GET, ["statusz" | "flagz"]) => self.about(&request),
+            (&Method::GET, ["logs", ..]) => self.serve_system_logs(&path, &query).await,
+            (&Method::GET, ["statusz" | "flagz"]) => self.serve_zpage(&request),
             (&Method::GET, ["configz"]) => json(&stats::configuration(&self.options)),
             (&Method::GET, ["stats", "summary"]) => {
                 json(&stats::summary(&self.options, &self.pods, &self.rates).await)
@@ -356,36 +380,37 @@ impl Shared {
             }
             (&Method::GET, ["metrics", "slis"]) => stats::text(&health::slis()),
             (&Method::GET, ["metrics", "probes"]) => {
-                stats::text(&kontiki_metrics::text(&self.probes).unwrap_or_default())
+                stats::text(&kontiki_metrics::text(&self.probe_registry).unwrap_or_default())
             }
             (&Method::GET, ["metrics"]) => {
-                let counted = kontiki_metrics::text(&self.counted).unwrap_or_default();
-                stats::text(&(stats::kubelet(&self.options, &self.pods).await + &counted))
+                let metrics_registry =
+                    kontiki_metrics::text(&self.metrics_registry).unwrap_or_default();
+                stats::text(&(stats::kubelet(&self.options, &self.pods).await + &metrics_registry))
             }
             _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
     }
 
     /// Serves the node's logs, by path or by service name.
-    async fn system_logs(&self, path: &str, query: &Query) -> Response<Body> {
-        let directory = system_logs::folder(&self.options.logs);
+    async fn serve_system_logs(&self, path: &str, query: &Query) -> Response<Body> {
+        let directory = log_folder(&self.options.logs);
         let configuration = &self.options.configuration;
         if !configuration.system_logs {
             return text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n");
         }
-        let answer = if configuration.log_query {
-            log_query::answer(directory, path, query).await
+        let response = if configuration.log_query {
+            log_query::serve(directory, path, query).await
         } else {
             None
         };
-        match answer {
-            Some(answer) => answer,
-            None => system_logs::answer(directory, path).await,
+        match response {
+            Some(response) => response,
+            None => system_logs::serve(directory, path).await,
         }
     }
 
     /// Serves `/statusz` and `/flagz`.
-    fn about(&self, request: &Request<Incoming>) -> Response<Body> {
+    fn serve_zpage(&self, request: &Request<Incoming>) -> Response<Body> {
         let accept = request
             .headers()
             .get(http::header::ACCEPT)
@@ -408,7 +433,7 @@ impl Shared {
         response
     }
 
-    fn list(&self) -> Response<Body> {
+    fn list_pods(&self) -> Response<Body> {
         let items: Vec<_> = self
             .pods
             .list()
@@ -433,11 +458,12 @@ impl Shared {
         if command.is_empty() {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
         }
-        let wanted = streams::StreamOptions::of(query);
+        let stream_options = streams::StreamOptions::from_query(query);
         let runtime = Arc::clone(&self.runtime);
-        let sent_request = ExecRequest { command, stdin: wanted.stdin, tty: wanted.tty };
-        let begin = async move { runtime.exec(&container.id, sent_request).await };
-        streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
+        let exec_request =
+            ExecRequest { command, stdin: stream_options.stdin, tty: stream_options.tty };
+        let start = async move { runtime.exec(&container.id, exec_request).await };
+        streams::serve(stream_options, request, Box::new(|| Box::pin(start)))
     }
 
     fn attach(
@@ -446,10 +472,12 @@ impl Shared {
         query: &Query,
         request: Request<Incoming>,
     ) -> Response<Body> {
-        let wanted = streams::StreamOptions::of(query);
+        let stream_options = streams::StreamOptions::from_query(query);
         let runtime = Arc::clone(&self.runtime);
-        let begin = async move { runtime.attach(&container.id, wanted.stdin, wanted.tty).await };
-        streams::answer(wanted, request, Box::new(|| Box::pin(begin)))
+        let start = async move {
+            runtime.attach(&container.id, stream_options.stdin, stream_options.tty).await
+        };
+        streams::serve(stream_options, request, Box::new(|| Box::pin(start)))
     }
 
     /// Runs a command synchronously and returns only its output.
@@ -469,69 +497,72 @@ impl Shared {
     }
 
     /// The pod's ready sandbox, as a port forwarding target.
-    async fn sandbox(
+    async fn port_forward_target(
         &self,
         namespace: &str,
         pod: &str,
     ) -> Result<streams::port_forward::Target, Response<Body>> {
-        let absent = || {
+        let not_found = || {
             text(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 format!("pod not found (\"{pod}_{namespace}\")"),
             )
         };
-        let known = self.pods.get(namespace, pod).ok_or_else(absent)?;
-        let uid = model::uid(&known).to_owned();
+        let api_pod = self.pods.get(namespace, pod).ok_or_else(not_found)?;
+        let uid = model::uid(&api_pod).to_owned();
         let sandboxes = self.runtime.list_sandboxes().await.unwrap_or_default();
         let ready = sandboxes
             .into_iter()
             .find(|sandbox| sandbox.pod_uid == uid && sandbox.state == SandboxState::Ready);
-        let sandbox = ready.ok_or_else(absent)?;
+        let sandbox = ready.ok_or_else(not_found)?;
         let runtime = Arc::clone(&self.runtime);
         Ok(streams::port_forward::Target { runtime, sandbox: sandbox.id, pod: pod.to_owned(), uid })
     }
 
     /// The named container, if it is running.
-    async fn running(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
-        let found = self.pods.get(namespace, pod)?;
+    async fn running_container(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
+        let api_pod = self.pods.get(namespace, pod)?;
         let containers = self.runtime.list_containers().await.unwrap_or_default();
-        containers::choose(&found, name, false, containers)
+        containers::choose(&api_pod, name, false, containers)
             .filter(|container| container.state == ContainerState::Running)
     }
 
     /// The newest or previous container with this name. Error messages match Kubernetes.
-    async fn container(
+    async fn container_for_logs(
         &self,
         namespace: &str,
         pod: &str,
         name: &str,
         previous: bool,
     ) -> Result<Container, Response<Body>> {
-        let Some(found) = self.pods.get(namespace, pod) else {
+        let Some(api_pod) = self.pods.get(namespace, pod) else {
             return Err(text(StatusCode::NOT_FOUND, format!("pods \"{pod}\" not found")));
         };
-        if model::container(&found, name).is_none() {
+        if model::container(&api_pod, name).is_none() {
             return Err(text(
                 StatusCode::BAD_REQUEST,
                 format!("container {name} is not valid for pod {pod}"),
             ));
         }
         let containers = self.runtime.list_containers().await.unwrap_or_default();
-        if let Some(container) = containers::choose(&found, name, previous, containers) {
+        if let Some(container) = containers::choose(&api_pod, name, previous, containers) {
             return Ok(container);
         }
-        if let Some(lost) =
-            containers::lost(&found, name, previous, &config::log_directory(&self.options, &found))
-            && tokio::fs::try_exists(&lost.log_path).await.unwrap_or(false)
+        if let Some(lost) = containers::lost(
+            &api_pod,
+            name,
+            previous,
+            &config::log_directory(&self.options, &api_pod),
+        ) && tokio::fs::try_exists(&lost.log_path).await.unwrap_or(false)
         {
             return Ok(lost);
         }
-        let words = if previous {
+        let message = if previous {
             format!("previous terminated container \"{name}\" in pod \"{pod}\" not found")
         } else {
-            containers::absence(&found, name)
+            containers::not_found_message(&api_pod, name)
         };
-        Err(text(StatusCode::BAD_REQUEST, words))
+        Err(text(StatusCode::BAD_REQUEST, message))
     }
 }
 

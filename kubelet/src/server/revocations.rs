@@ -1,4 +1,4 @@
-//! Follows the cluster's list of revoked client certificates by long polling, and keeps it on disk
+//! Watches the cluster's list of revoked client certificates by long polling, and keeps it on disk
 //! for the next start.
 
 use std::{io::ErrorKind, path::Path, time::Duration};
@@ -6,12 +6,13 @@ use std::{io::ErrorKind, path::Path, time::Duration};
 use bytes::Bytes;
 use http::Method;
 use kontiki_api::revocation::{PATH, Revocations};
+use kontiki_backoff::Exponential;
 use kontiki_client::Client;
 use kontiki_host::files::{SECRET, write_atomically};
 use tokio::sync::watch;
 
-/// Pause between two polls, and the first backoff.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay between two polls, and the first backoff.
+const POLL_DELAY: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum backoff while the server refuses the route: it is an older version, or its cluster has
 /// no revocations.
@@ -26,35 +27,36 @@ pub fn read(file: &Path) -> std::io::Result<Revocations> {
 }
 
 /// Keeps `list` and `file` up to date, and sets `save_error` while the file is not. Never returns.
-pub async fn follow(
+pub async fn watch_and_save(
     client: &Client,
     file: &Path,
     list: &watch::Sender<Revocations>,
     save_error: &watch::Sender<Option<String>>,
 ) {
-    let mut pause = PAUSE;
+    let mut delay = POLL_DELAY;
     let mut is_saved = true;
     loop {
         let path = format!("{PATH}?known={}", list.borrow().digest());
         let response = client.request(Method::GET, path, "", Bytes::new()).await;
-        pause = match response.map(|body| serde_json::from_slice::<Option<Revocations>>(&body)) {
-            Ok(Ok(None)) => PAUSE,
+        // The maximum depends on the failure, so each delay is derived from the previous one.
+        delay = match response.map(|body| serde_json::from_slice::<Option<Revocations>>(&body)) {
+            Ok(Ok(None)) => POLL_DELAY,
             Ok(Ok(Some(received))) => {
                 list.send_replace(received);
                 is_saved = false;
-                PAUSE
+                POLL_DELAY
             }
             Err(error) if error.status().is_none_or(|status| status.code >= 500) => {
-                (pause * 2).min(BACKOFF_MAX)
+                Exponential::new(delay, BACKOFF_MAX).delay(1)
             }
-            _ => (pause * 2).min(REFUSED_BACKOFF_MAX),
+            _ => Exponential::new(delay, REFUSED_BACKOFF_MAX).delay(1),
         };
         if !is_saved {
             let saved = save(file, list).await;
             is_saved = saved.is_ok();
             save_error.send_replace(saved.err().map(|error| format!("{error:#}")));
         }
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
     }
 }
 

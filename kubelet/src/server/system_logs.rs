@@ -37,61 +37,67 @@ const RESERVED: &AsciiSet = &CONTROLS
 
 /// The directory to serve: the parent of `pod_logs` if that is named `pods`, otherwise `pod_logs`
 /// itself.
-pub fn folder(pod_logs: &Path) -> &Path {
-    let is_usual = pod_logs.file_name().is_some_and(|name| name == "pods");
-    pod_logs.parent().filter(|_| is_usual).unwrap_or(pod_logs)
+#[deprecated(note = "log_folder=>log_directory")]
+pub fn log_folder(pod_logs: &Path) -> &Path {
+    let is_standard_layout = pod_logs.file_name().is_some_and(|name| name == "pods");
+    pod_logs.parent().filter(|_| is_standard_layout).unwrap_or(pod_logs)
 }
 
 /// Serves a path such as `/logs/pods/`.
-pub async fn answer(directory: &Path, path: &str) -> Response<Body> {
-    let found = match find(directory, path).await {
-        Ok(found) => found,
+pub async fn serve(directory: &Path, path: &str) -> Response<Body> {
+    let resolved = match find(directory, path).await {
+        Ok(resolved) => resolved,
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             return text(StatusCode::FORBIDDEN, "403 Forbidden\n");
         }
         Err(_) => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
     };
-    let is_directory = found.is_dir();
+    let is_directory = resolved.is_dir();
     if is_directory != path.ends_with('/') {
         // Redirect, because relative links resolve against the URL's last slash.
         let name = path.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
-        let place = if is_directory { format!("{name}/") } else { format!("../{name}") };
+        let location = if is_directory { format!("{name}/") } else { format!("../{name}") };
         let mut response = text(StatusCode::MOVED_PERMANENTLY, "");
-        if let Ok(place) = HeaderValue::from_str(&place) {
-            response.headers_mut().insert(header::LOCATION, place);
+        if let Ok(location) = HeaderValue::from_str(&location) {
+            response.headers_mut().insert(header::LOCATION, location);
         }
         return response;
     }
-    let shown = if is_directory { list(&found).await } else { file(&found).await };
-    shown.unwrap_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
+    let result = if is_directory { list(&resolved).await } else { file(&resolved).await };
+    result.unwrap_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))
 }
 
 async fn find(directory: &Path, path: &str) -> io::Result<PathBuf> {
-    let place = percent_decode_str(path.strip_prefix("/logs").unwrap_or(path))
+    let relative_path = percent_decode_str(path.strip_prefix("/logs").unwrap_or(path))
         .decode_utf8_lossy()
         .into_owned();
-    inside(directory, place.trim_matches('/')).await
+    resolve_within(directory, relative_path.trim_matches('/')).await
 }
 
-/// Canonicalizes `place` relative to `directory`. Fails with `NotFound` if it resolves outside.
-pub(super) async fn inside(directory: &Path, place: &str) -> io::Result<PathBuf> {
+/// Canonicalizes `relative_path` relative to `directory`. Fails with `NotFound` if it resolves
+/// outside.
+pub(super) async fn resolve_within(directory: &Path, relative_path: &str) -> io::Result<PathBuf> {
     let directory = fs::canonicalize(directory).await?;
-    let found = fs::canonicalize(directory.join(place)).await?;
-    if found.starts_with(&directory) { Ok(found) } else { Err(io::ErrorKind::NotFound.into()) }
+    let resolved = fs::canonicalize(directory.join(relative_path)).await?;
+    if resolved.starts_with(&directory) {
+        Ok(resolved)
+    } else {
+        Err(io::ErrorKind::NotFound.into())
+    }
 }
 
 async fn list(directory: &Path) -> io::Result<Response<Body>> {
     let mut entries = fs::read_dir(directory).await?;
     let mut names = Vec::new();
     while let Some(entry) = entries.next_entry().await? {
-        let end = if entry.file_type().await?.is_dir() { "/" } else { "" };
-        names.push(format!("{}{end}", entry.file_name().to_string_lossy()));
+        let suffix = if entry.file_type().await?.is_dir() { "/" } else { "" };
+        names.push(format!("{}{suffix}", entry.file_name().to_string_lossy()));
     }
     names.sort();
     let link = |name: &String| {
-        let shown = name.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-        let place = utf8_percent_encode(name, RESERVED);
-        format!("<a href=\"{place}\">{shown}</a>\n")
+        let escaped = name.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        let href = utf8_percent_encode(name, RESERVED);
+        format!("<a href=\"{href}\">{escaped}</a>\n")
     };
     let page =
         format!("<!doctype html>\n<pre>\n{}</pre>\n", names.iter().map(link).collect::<String>());
@@ -129,13 +135,13 @@ mod tests {
 
     #[tokio::test]
     async fn serves_listings_and_files_only_within_log_directory() {
-        let place = tempfile::tempdir().unwrap();
-        let logs = place.path().join("log");
+        let root = tempfile::tempdir().unwrap();
+        let logs = root.path().join("log");
         std::fs::create_dir_all(logs.join("pods/a b")).unwrap();
         std::fs::write(logs.join("pods/a b/0.log"), "said").unwrap();
-        std::fs::write(place.path().join("secret"), "hidden").unwrap();
-        std::os::unix::fs::symlink(place.path().join("secret"), logs.join("link")).unwrap();
-        let directory = folder(&logs.join("pods")).to_owned();
+        std::fs::write(root.path().join("secret"), "hidden").unwrap();
+        std::os::unix::fs::symlink(root.path().join("secret"), logs.join("link")).unwrap();
+        let directory = log_folder(&logs.join("pods")).to_owned();
         assert_eq!(directory, logs);
         for (path, code, body) in [
             (
@@ -155,9 +161,9 @@ mod tests {
             ("/logs/%2e%2e/secret", 404, "404 page not found\n"),
             ("/logs/none", 404, "404 page not found\n"),
         ] {
-            let answer = answer(&directory, path).await;
-            assert_eq!(answer.status().as_u16(), code, "{path}");
-            assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), body, "{path}");
+            let serve = serve(&directory, path).await;
+            assert_eq!(serve.status().as_u16(), code, "{path}");
+            assert_eq!(serve.into_body().collect().await.unwrap().to_bytes(), body, "{path}");
         }
     }
 }

@@ -32,7 +32,7 @@ struct CertificateResolver(Certificate);
 
 impl fmt::Debug for CertificateResolver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("Shown")
+        formatter.write_str("CertificateResolver")
     }
 }
 
@@ -50,23 +50,19 @@ pub struct Tls {
 
 impl Tls {
     /// Client certificates are optional, since clients may use a token.
-    fn load(client_ca: &Path, certificate: Certificate) -> Result<Self, Error> {
-        let wrong =
-            |error: &dyn std::fmt::Display| Error::Tls(format!("{}: {error}", client_ca.display()));
+    fn load(client_ca: &Path, certificate: Certificate) -> anyhow::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
-        let pem = std::fs::read(client_ca).map_err(|error| wrong(&error))?;
+        let pem = std::fs::read(client_ca)?;
         for ca in CertificateDer::pem_slice_iter(&pem) {
-            roots.add(ca.map_err(|error| wrong(&error))?).map_err(|error| wrong(&error))?;
+            roots.add(ca?)?;
         }
         let verifier =
             WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
                 .allow_unauthenticated()
-                .build()
-                .map_err(|error| wrong(&error))?;
+                .build()?;
         let mut config = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-            .map_err(|error| wrong(&error))?
+            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
             .with_client_cert_verifier(Arc::clone(&verifier))
             .with_cert_resolver(Arc::new(CertificateResolver(certificate)));
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -89,6 +85,7 @@ impl Trust {
     ) -> Result<Self, Error> {
         let file = Reloading::new(vec![client_ca.clone()], move || {
             Tls::load(&client_ca, Arc::clone(&certificate))
+                .map_err(|cause| Error::Tls { path: client_ca.clone(), cause })
         })?;
         Ok(Self {
             current: watch::Sender::new(file.now()),
@@ -125,12 +122,15 @@ impl Trust {
             return (None, Box::pin(std::future::pending()));
         };
         let name = subject.name.clone();
-        let connected = UnixTime::now();
+        let connected_at = UnixTime::now();
         let expiry = expiry(&chain, Timestamp::now());
-        let withdrawn = async move {
+        let trust_revoked = async move {
             let is_untrusted = |tls: &Arc<Tls>| {
                 !Arc::ptr_eq(tls, &verified_by)
-                    && tls.verifier.verify_client_cert(&chain[0], &chain[1..], connected).is_err()
+                    && tls
+                        .verifier
+                        .verify_client_cert(&chain[0], &chain[1..], connected_at)
+                        .is_err()
             };
             tokio::select! {
                 () = sleep_until(expiry) => {}
@@ -138,7 +138,7 @@ impl Trust {
                 _ = revocations.wait_for(|list| list.is_revoked(&name, not_before)) => {}
             }
         };
-        (Some(subject), Box::pin(withdrawn))
+        (Some(subject), Box::pin(trust_revoked))
     }
 }
 

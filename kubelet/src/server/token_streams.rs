@@ -40,6 +40,7 @@ impl TokenStreams {
         (Self { upgraded }, must_close)
     }
 
+    #[deprecated(note = "limit=>bind_to_token")]
     pub fn limit(&self, response: Response<Body>, invalidated: Invalidated) -> Response<Body> {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             drop(self.upgraded.try_send(invalidated));
@@ -49,18 +50,19 @@ impl TokenStreams {
         if is_buffered {
             response
         } else {
-            response.map(|body| Limited { body, invalidated: Some(invalidated) }.boxed_unsync())
+            response
+                .map(|body| TokenBoundBody { body, invalidated: Some(invalidated) }.boxed_unsync())
         }
     }
 }
 
-struct Limited {
+struct TokenBoundBody {
     body: Body,
     /// `None` once it has completed.
     invalidated: Option<Invalidated>,
 }
 
-impl hyper::body::Body for Limited {
+impl hyper::body::Body for TokenBoundBody {
     type Data = Bytes;
     type Error = io::Error;
 

@@ -5,7 +5,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 /// Size of each read.
 const BLOCK_BYTES: u64 = 64 * 1024;
 /// Upper bound on an entry's header: timestamp, stream and partial/full tag.
-const HEAD_BYTES: u64 = 64;
+const HEADER_BYTES_MAX: u64 = 64;
 
 /// Whether the entry's line continues in the next entry.
 fn is_partial(entry: &[u8]) -> bool {
@@ -14,8 +14,8 @@ fn is_partial(entry: &[u8]) -> bool {
 
 /// Offset at which the last `lines` lines before `end` begin.
 pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Result<u64> {
-    let mut left = lines;
-    if left == 0 {
+    let mut remaining_lines = lines;
+    if remaining_lines == 0 {
         return Ok(end);
     }
     // Offset of the entry after the current one.
@@ -25,17 +25,18 @@ pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Resul
         let start = block_end.saturating_sub(BLOCK_BYTES);
         let mut block = Vec::new();
         log.seek(SeekFrom::Start(start))?;
-        log.by_ref().take(block_end - start + HEAD_BYTES).read_to_end(&mut block)?;
-        let own = usize::try_from(block_end - start).unwrap_or(usize::MAX).min(block.len());
-        let after_breaks = (1..=own).rev().filter(|at| block[at - 1] == b'\n');
-        for at in after_breaks.chain((start == 0).then_some(0)) {
-            let entry = start + at as u64;
+        log.by_ref().take(block_end - start + HEADER_BYTES_MAX).read_to_end(&mut block)?;
+        let block_length =
+            usize::try_from(block_end - start).unwrap_or(usize::MAX).min(block.len());
+        let entry_starts = (1..=block_length).rev().filter(|index| block[index - 1] == b'\n');
+        for index in entry_starts.chain((start == 0).then_some(0)) {
+            let entry = start + index as u64;
             if entry == end {
                 continue;
             }
-            if let Some(next) = next.filter(|_| !is_partial(&block[at..])) {
-                left -= 1;
-                if left == 0 {
+            if let Some(next) = next.filter(|_| !is_partial(&block[index..])) {
+                remaining_lines -= 1;
+                if remaining_lines == 0 {
                     return Ok(next);
                 }
             }
@@ -47,7 +48,7 @@ pub fn offset(log: &mut (impl Read + Seek), end: u64, lines: usize) -> io::Resul
 }
 
 /// The complete entries in the last block of a log.
-pub fn end_of(log: &mut (impl Read + Seek)) -> io::Result<Vec<u8>> {
+pub fn read_last_block(log: &mut (impl Read + Seek)) -> io::Result<Vec<u8>> {
     let start = log.seek(SeekFrom::End(0))?.saturating_sub(BLOCK_BYTES);
     log.seek(SeekFrom::Start(start))?;
     let mut block = Vec::new();
@@ -65,9 +66,9 @@ mod tests {
     use super::*;
 
     /// A reader that counts the bytes read.
-    struct Counted(io::Cursor<Vec<u8>>, usize);
+    struct CountingReader(io::Cursor<Vec<u8>>, usize);
 
-    impl Read for Counted {
+    impl Read for CountingReader {
         fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
             let read = self.0.read(into)?;
             self.1 += read;
@@ -75,7 +76,7 @@ mod tests {
         }
     }
 
-    impl Seek for Counted {
+    impl Seek for CountingReader {
         fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
             self.0.seek(to)
         }
@@ -98,7 +99,7 @@ mod tests {
                 starts.push(end);
             }
         }
-        let mut log = Counted(io::Cursor::new(entries.concat().into_bytes()), 0);
+        let mut log = CountingReader(io::Cursor::new(entries.concat().into_bytes()), 0);
         for lines in [1, 2, 3, 700, 5000, starts.len()] {
             assert_eq!(
                 offset(&mut log, end, lines).unwrap(),
@@ -110,7 +111,7 @@ mod tests {
         log.1 = 0;
         offset(&mut log, end, 10).unwrap();
         assert!(log.1 as u64 <= BLOCK_BYTES, "{} bytes for ten lines", log.1);
-        let last = end_of(&mut log).unwrap();
+        let last = read_last_block(&mut log).unwrap();
         assert!(
             last.len() > 60_000
                 && last.starts_with(b"2026")

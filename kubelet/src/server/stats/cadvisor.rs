@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::{
     Stats, cadvisor_io,
-    exposition::{Metric, number, seconds, write},
+    exposition::{Metric, seconds, to_f64, write},
     gather,
 };
 use crate::{
@@ -28,14 +28,14 @@ pub(super) struct Cgroup {
     pub labels: Labels,
     pub details: CgroupDetails,
     /// Usage of the image file system; only for the node and for containers.
-    pub stored_bytes: Option<u64>,
+    pub fs_usage_bytes: Option<u64>,
 }
 
 /// Renders `/metrics/cadvisor`.
 pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
     let cgroups = cgroups(options, &stats).await;
-    let mut metrics = used(&cgroups);
+    let mut metrics = usage_metrics(&cgroups);
     metrics.extend(gauges(&cgroups, stats.at));
     metrics.extend(cadvisor_io::disks(&cgroups));
     metrics.extend(cadvisor_io::file_systems(&stats, &cgroups));
@@ -50,27 +50,28 @@ async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
     let file_system = stats.node.file_system;
     for name in [""].into_iter().chain(config::QOS_CGROUPS) {
         let Ok(details) = options.cgroups.cgroup_details(name).await else { continue };
-        let stored_bytes = name
+        let fs_usage_bytes = name
             .is_empty()
             .then_some(file_system.capacity_bytes.saturating_sub(file_system.available_bytes));
         cgroups.push(Cgroup {
             labels: labels(&details.path, None, [""; 3]),
             details,
-            stored_bytes,
+            fs_usage_bytes,
         });
     }
-    for one in &stats.pods {
-        let Ok(details) = options.cgroups.cgroup_details(&config::cgroup(&one.pod)).await else {
+    for pod_stats in &stats.pods {
+        let Ok(details) = options.cgroups.cgroup_details(&config::cgroup(&pod_stats.pod)).await
+        else {
             continue;
         };
         let parent = details.path.clone();
-        let details = CgroupDetails { started_at: one.started_at, ..details };
+        let details = CgroupDetails { started_at: pod_stats.started_at, ..details };
         cgroups.push(Cgroup {
-            labels: labels(&parent, Some(&one.pod), [""; 3]),
+            labels: labels(&parent, Some(&pod_stats.pod), [""; 3]),
             details,
-            stored_bytes: None,
+            fs_usage_bytes: None,
         });
-        for (container, stats) in &one.containers {
+        for (container, stats) in &pod_stats.containers {
             // A container in a virtual machine has no cgroup on the node, but its runtime reports
             // its usage.
             let details = options.cgroups.container_details(&container.id).await;
@@ -81,15 +82,15 @@ async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
             cgroups.push(Cgroup {
                 labels: labels(
                     &details.path,
-                    Some(&one.pod),
-                    [&container.name, &image(&one.pod, container), &container.id],
+                    Some(&pod_stats.pod),
+                    [&container.name, &image(&pod_stats.pod, container), &container.id],
                 ),
                 details: CgroupDetails {
                     usage: stats.usage,
                     started_at: container.started_at,
                     ..details
                 },
-                stored_bytes: Some(stats.written_bytes),
+                fs_usage_bytes: Some(stats.written_bytes),
             });
         }
     }
@@ -105,38 +106,38 @@ fn image(pod: &Pod, container: &Container) -> String {
 }
 
 pub(super) fn labels(path: &str, pod: Option<&Pod>, [container, image, name]: [&str; 3]) -> Labels {
-    let of_pod = |part: fn(&Pod) -> &str| pod.map(part).unwrap_or_default().to_owned();
+    let pod_label = |extract: fn(&Pod) -> &str| pod.map(extract).unwrap_or_default().to_owned();
     vec![
         ("container", container.to_owned()),
         ("id", format!("/{path}")),
         ("image", image.to_owned()),
         ("name", name.to_owned()),
-        ("namespace", of_pod(model::namespace)),
-        ("pod", of_pod(model::name)),
+        ("namespace", pod_label(model::namespace)),
+        ("pod", pod_label(model::name)),
     ]
 }
 
-pub(super) fn add(metric: &mut Metric, labels: &Labels, more: &[(&str, &str)], value: f64) {
+pub(super) fn add(metric: &mut Metric, labels: &Labels, extra_labels: &[(&str, &str)], value: f64) {
     let mut labels: Vec<_> = labels
         .iter()
         .map(|(name, value)| (*name, value.as_str()))
-        .chain(more.iter().copied())
+        .chain(extra_labels.iter().copied())
         .collect();
     labels.sort_unstable();
     metric.add(&labels, value);
 }
 
 /// Extracts one metric value from a cgroup's usage, if available.
-type Part = fn(&Usage) -> Option<f64>;
+type Extractor = fn(&Usage) -> Option<f64>;
 
-fn waited(pressure: Option<Pressure>, all: bool) -> Option<f64> {
+fn stall_seconds(pressure: Option<Pressure>, is_full: bool) -> Option<f64> {
     pressure.map(|pressure| {
-        seconds((if all { pressure.full } else { pressure.some }).microseconds * 1000)
+        seconds((if is_full { pressure.full } else { pressure.some }).microseconds * 1000)
     })
 }
 
 /// Name, type, help text and value of each metric.
-const PARTS: [(&str, &str, &str, Part); 23] = [
+const USAGE_METRICS: [(&str, &str, &str, Extractor); 23] = [
     ("cpu_usage_seconds_total", "counter", "Cumulative cpu time consumed in seconds.", |usage| {
         Some(seconds(usage.cpu_nanoseconds))
     }),
@@ -156,13 +157,13 @@ const PARTS: [(&str, &str, &str, Part); 23] = [
         "cpu_cfs_periods_total",
         "counter",
         "Number of elapsed enforcement period intervals.",
-        |usage| Some(number(usage.throttling.periods)),
+        |usage| Some(to_f64(usage.throttling.periods)),
     ),
     (
         "cpu_cfs_throttled_periods_total",
         "counter",
         "Number of throttled period intervals.",
-        |usage| Some(number(usage.throttling.throttled)),
+        |usage| Some(to_f64(usage.throttling.throttled)),
     ),
     (
         "cpu_cfs_throttled_seconds_total",
@@ -171,95 +172,95 @@ const PARTS: [(&str, &str, &str, Part); 23] = [
         |usage| Some(seconds(usage.throttling.nanoseconds)),
     ),
     ("memory_working_set_bytes", "gauge", "Current working set in bytes.", |usage| {
-        Some(number(usage.memory_working_set))
+        Some(to_f64(usage.memory_working_set))
     }),
     (
         "memory_usage_bytes",
         "gauge",
         "Current memory usage in bytes, including all memory.",
-        |usage| Some(number(usage.memory_usage)),
+        |usage| Some(to_f64(usage.memory_usage)),
     ),
     ("memory_max_usage_bytes", "gauge", "Maximum memory usage recorded in bytes", |usage| {
-        usage.memory_peak.map(number)
+        usage.memory_peak.map(to_f64)
     }),
-    ("memory_rss", "gauge", "Size of RSS in bytes.", |usage| Some(number(usage.memory_rss))),
+    ("memory_rss", "gauge", "Size of RSS in bytes.", |usage| Some(to_f64(usage.memory_rss))),
     ("memory_cache", "gauge", "Number of bytes of page cache memory.", |usage| {
-        Some(number(usage.memory_cache))
+        Some(to_f64(usage.memory_cache))
     }),
     ("memory_mapped_file", "gauge", "Size of memory mapped files in bytes.", |usage| {
-        Some(number(usage.memory_mapped))
+        Some(to_f64(usage.memory_mapped))
     }),
     ("memory_swap", "gauge", "Container swap usage in bytes.", |usage| {
-        Some(number(usage.memory_swap))
+        Some(to_f64(usage.memory_swap))
     }),
     ("memory_failcnt", "counter", "Number of times that memory usage hit the limit", |usage| {
-        Some(number(usage.limit_hits))
+        Some(to_f64(usage.limit_hits))
     }),
     (
         "oom_events_total",
         "counter",
         "Count of out of memory events observed for the container",
-        |usage| Some(number(usage.oom_kills)),
+        |usage| Some(to_f64(usage.oom_kills)),
     ),
     ("threads", "gauge", "Number of threads running inside the container", |usage| {
-        Some(number(usage.processes))
+        Some(to_f64(usage.processes))
     }),
     (
         "threads_max",
         "gauge",
         "Maximum number of threads in the container, 0 if unlimited",
-        |usage| Some(number(usage.processes_max.unwrap_or(0))),
+        |usage| Some(to_f64(usage.processes_max.unwrap_or(0))),
     ),
     (
         "pressure_cpu_stalled_seconds_total",
         "counter",
         "Time in which all tasks waited for CPU.",
-        |usage| waited(usage.pressures.cpu, true),
+        |usage| stall_seconds(usage.pressures.cpu, true),
     ),
     (
         "pressure_cpu_waiting_seconds_total",
         "counter",
         "Time in which some task waited for CPU.",
-        |usage| waited(usage.pressures.cpu, false),
+        |usage| stall_seconds(usage.pressures.cpu, false),
     ),
     (
         "pressure_memory_stalled_seconds_total",
         "counter",
         "Time in which all tasks waited for memory.",
-        |usage| waited(usage.pressures.memory, true),
+        |usage| stall_seconds(usage.pressures.memory, true),
     ),
     (
         "pressure_memory_waiting_seconds_total",
         "counter",
         "Time in which some task waited for memory.",
-        |usage| waited(usage.pressures.memory, false),
+        |usage| stall_seconds(usage.pressures.memory, false),
     ),
     (
         "pressure_io_stalled_seconds_total",
         "counter",
         "Time in which all tasks waited for I/O.",
-        |usage| waited(usage.pressures.io, true),
+        |usage| stall_seconds(usage.pressures.io, true),
     ),
     (
         "pressure_io_waiting_seconds_total",
         "counter",
         "Time in which some task waited for I/O.",
-        |usage| waited(usage.pressures.io, false),
+        |usage| stall_seconds(usage.pressures.io, false),
     ),
 ];
 
-fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
-    let metric = |(name, kind, help, part): (&str, &'static str, &'static str, Part)| {
+fn usage_metrics(cgroups: &[Cgroup]) -> Vec<Metric> {
+    let metric = |(name, kind, help, extract): (&str, &'static str, &'static str, Extractor)| {
         let mut metric = Metric::new(format!("container_{name}"), kind, help);
         // There is no per-CPU breakdown.
-        let more: &[(&str, &str)] =
+        let extra_labels: &[(&str, &str)] =
             if name == "cpu_usage_seconds_total" { &[("cpu", "total")] } else { &[] };
         for Cgroup { labels, details, .. } in cgroups {
             // Without a quota, a dashboard's ratio of throttled periods would be 0/0.
-            if let Some(value) = part(&details.usage)
+            if let Some(value) = extract(&details.usage)
                 .filter(|_| details.cpu_quota.is_some() || !name.starts_with("cpu_cfs_"))
             {
-                add(&mut metric, labels, more, value);
+                add(&mut metric, labels, extra_labels, value);
             }
         }
         metric
@@ -270,31 +271,31 @@ fn used(cgroups: &[Cgroup]) -> Vec<Metric> {
         "Cumulative count of memory allocation failures.",
     );
     for Cgroup { labels, details, .. } in cgroups {
-        let all = details.usage.page_faults;
-        let major = details.usage.major_page_faults;
-        for (kind, count) in [("pgfault", all), ("pgmajfault", major)] {
+        let total = details.usage.page_faults;
+let major = details.usage.major_page_faults;
+        for (kind, count) in [("pgfault", total), ("pgmajfault", major)] {
             for scope in ["container", "hierarchy"] {
                 add(
                     &mut failures,
                     labels,
                     &[("failure_type", kind), ("scope", scope)],
-                    number(count),
+                    to_f64(count),
                 );
             }
         }
     }
-    PARTS.into_iter().map(metric).chain([failures]).collect()
+    USAGE_METRICS.into_iter().map(metric).chain([failures]).collect()
 }
 
 /// Limits, processes and times.
 fn gauges(cgroups: &[Cgroup], now: jiff::Timestamp) -> Vec<Metric> {
     let gauge = |name: &str, help: &'static str, value: &dyn Fn(&CgroupDetails) -> Option<u64>| {
         let mut metric = Metric::new(format!("container_{name}"), "gauge", help);
-        let more: &[(&str, &str)] =
+        let extra_labels: &[(&str, &str)] =
             if name == "ulimits_soft" { &[("ulimit", "max_open_files")] } else { &[] };
         for cgroup in cgroups {
             if let Some(value) = value(&cgroup.details) {
-                add(&mut metric, &cgroup.labels, more, number(value));
+                add(&mut metric, &cgroup.labels, extra_labels, to_f64(value));
             }
         }
         metric
@@ -349,13 +350,13 @@ fn machine(options: &Options) -> [Metric; 3] {
         gauge(
             "machine_cpu_cores",
             "Number of logical CPU cores.",
-            number(options.capacity.cpu_millis) / 1000.0,
+            to_f64(options.capacity.cpu_millis) / 1000.0,
         ),
         gauge(
             "machine_memory_bytes",
             "Amount of memory installed on the machine.",
-            number(options.capacity.memory_bytes),
+            to_f64(options.capacity.memory_bytes),
         ),
-        gauge("machine_swap_bytes", "Amount of swap space on the machine.", number(swap_space())),
+        gauge("machine_swap_bytes", "Amount of swap space on the machine.", to_f64(swap_space())),
     ]
 }

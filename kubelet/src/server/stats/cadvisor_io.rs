@@ -5,7 +5,7 @@ use std::fs;
 use super::{
     Stats,
     cadvisor::{Cgroup, Labels, add, labels},
-    exposition::{Metric, number},
+    exposition::{Metric, to_f64},
 };
 use crate::{
     cgroups::CgroupDriver,
@@ -21,7 +21,7 @@ const SANDBOX_IMAGE: &str = "pause";
 
 /// A cgroup has series only for the devices on which the kernel has counted its I/O.
 pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
-    let mut both = Metric::new(
+    let mut device_usage = Metric::new(
         "container_blkio_device_usage_total",
         "counter",
         "Bytes transferred to and from the device",
@@ -43,22 +43,22 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
                 let transfer = if operation == "Read" { disk.read } else { disk.written };
                 let device = ("device", disk.device.as_str());
                 let (major, minor) = disk.number;
-                let major = major.to_string();
-                let minor = minor.to_string();
-                add(&mut bytes, labels, &[device], number(transfer.bytes));
-                add(&mut count, labels, &[device], number(transfer.operations));
-                let more = [
+let major = major.to_string();
+let minor = minor.to_string();
+                add(&mut bytes, labels, &[device], to_f64(transfer.bytes));
+                add(&mut count, labels, &[device], to_f64(transfer.operations));
+                let extra_labels = [
                     device,
                     ("major", major.as_str()),
                     ("minor", minor.as_str()),
                     ("operation", operation),
                 ];
-                add(&mut both, labels, &more, number(transfer.bytes));
+                add(&mut device_usage, labels, &extra_labels, to_f64(transfer.bytes));
             }
         }
         metrics.extend([bytes, count]);
     }
-    metrics.push(both);
+    metrics.push(device_usage);
     metrics
 }
 
@@ -77,39 +77,39 @@ pub(super) fn file_systems(stats: &Stats, cgroups: &[Cgroup]) -> [Metric; 4] {
     let mut inodes = Metric::new("container_fs_inodes_total", "gauge", "Number of inodes");
     let mut free = Metric::new("container_fs_inodes_free", "gauge", "Number of available inodes");
     for cgroup in cgroups {
-        let Some(used) = cgroup.stored_bytes else { continue };
-        add(&mut usage, &cgroup.labels, &device, number(used));
-        add(&mut limit, &cgroup.labels, &device, number(file_system.capacity_bytes));
-        add(&mut inodes, &cgroup.labels, &device, number(file_system.inodes));
-        add(&mut free, &cgroup.labels, &device, number(file_system.inodes_free));
+        let Some(used) = cgroup.fs_usage_bytes else { continue };
+        add(&mut usage, &cgroup.labels, &device, to_f64(used));
+        add(&mut limit, &cgroup.labels, &device, to_f64(file_system.capacity_bytes));
+        add(&mut inodes, &cgroup.labels, &device, to_f64(file_system.inodes));
+        add(&mut free, &cgroup.labels, &device, to_f64(file_system.inodes_free));
     }
     [usage, limit, inodes, free]
 }
 
 /// The interfaces of the node, and of the pods that have their own network namespace.
 pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
-    type Part = fn(&Traffic) -> u64;
+    type Extractor = fn(&Traffic) -> u64;
     let counters = fs::read_to_string("/proc/net/dev").unwrap_or_default();
-    let mut interfaces: Vec<(Labels, &str, Network)> = traffic::of_node(&counters)
+    let mut interfaces: Vec<(Labels, &str, Network)> = traffic::parse_node_counters(&counters)
         .into_iter()
         .map(|(name, network)| (labels("", None, [""; 3]), name, network))
         .collect();
-    for one in &stats.pods {
+    for pod_stats in &stats.pods {
         let labels = labels(
-            &driver.path(&config::cgroup(&one.pod)),
-            Some(&one.pod),
-            ["", SANDBOX_IMAGE, &one.sandbox_id],
+            &driver.path(&config::cgroup(&pod_stats.pod)),
+            Some(&pod_stats.pod),
+            ["", SANDBOX_IMAGE, &pod_stats.sandbox_id],
         );
-        interfaces.extend(one.sandbox.network.map(|network| (labels, INTERFACE, network)));
+        interfaces.extend(pod_stats.sandbox.network.map(|network| (labels, INTERFACE, network)));
     }
-    let parts: [(&str, Part); 4] = [
+    let extractors: [(&str, Extractor); 4] = [
         ("bytes", |traffic| traffic.bytes),
         ("packets", |traffic| traffic.packets),
         ("errors", |traffic| traffic.errors),
         ("packets_dropped", |traffic| traffic.dropped),
     ];
     let mut metrics = Vec::new();
-    for (name, part) in parts {
+    for (name, extract) in extractors {
         for direction in ["receive", "transmit"] {
             let mut metric = Metric::new(
                 format!("container_network_{direction}_{name}_total"),
@@ -119,7 +119,7 @@ pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
             for (labels, interface, network) in &interfaces {
                 let traffic =
                     if direction == "receive" { &network.received } else { &network.sent };
-                add(&mut metric, labels, &[("interface", *interface)], number(part(traffic)));
+                add(&mut metric, labels, &[("interface", *interface)], to_f64(extract(traffic)));
             }
             metrics.push(metric);
         }
@@ -147,7 +147,11 @@ mod tests {
             ..CgroupDetails::default()
         };
         let text = write(
-            &disks(&[Cgroup { labels: vec![("id", "/".to_owned())], details, stored_bytes: None }]),
+            &disks(&[Cgroup {
+                labels: vec![("id", "/".to_owned())],
+                details,
+                fs_usage_bytes: None,
+            }]),
             None,
         );
         for line in [

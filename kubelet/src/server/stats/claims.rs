@@ -12,7 +12,7 @@ use std::{
 use crate::{disk, runtime::FileSystem, volumes::ClaimMount};
 
 /// Timeout for reading a volume's stats. A network file system hangs if its server is down.
-const DEADLINE: Duration = Duration::from_secs(1);
+const STAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stats of one PVC volume of a pod.
 pub struct ClaimStats {
@@ -27,9 +27,9 @@ pub struct ClaimStats {
 }
 
 /// Measures PVC volumes, omitting unresponsive file systems and block volumes.
-pub async fn measure(directories: Vec<ClaimMount>) -> Vec<ClaimStats> {
+pub async fn measure(mounts: Vec<ClaimMount>) -> Vec<ClaimStats> {
     // An async closure in this place crashes incremental builds of rustc 1.95.
-    futures::future::join_all(directories.into_iter().map(measure_claim))
+    futures::future::join_all(mounts.into_iter().map(measure_claim))
         .await
         .into_iter()
         .flatten()
@@ -39,16 +39,16 @@ pub async fn measure(directories: Vec<ClaimMount>) -> Vec<ClaimStats> {
 async fn measure_claim(
     ClaimMount { volume, claim, path, is_query_in_flight, driver }: ClaimMount,
 ) -> Option<ClaimStats> {
-    let stats = tokio::time::timeout(DEADLINE, driver.measure(&path)).await.unwrap_or_default();
+    let stats = tokio::time::timeout(STAT_TIMEOUT, driver.measure(&path)).await.unwrap_or_default();
     // The usage of a block volume is unknown.
-    let room = tokio::time::timeout(DEADLINE, stat_file_system(path, is_query_in_flight))
+    let fs_stats = tokio::time::timeout(STAT_TIMEOUT, stat_file_system(path, is_query_in_flight))
         .await
         .ok()
         .flatten()?;
     Some(ClaimStats {
         volume,
         claim,
-        file_system: stats.room.unwrap_or(room),
+        file_system: stats.room.unwrap_or(fs_stats),
         is_abnormal: stats.is_abnormal,
     })
 }
@@ -57,12 +57,12 @@ async fn stat_file_system(path: PathBuf, is_in_flight: Arc<AtomicBool>) -> Optio
     if is_in_flight.swap(true, Ordering::AcqRel) {
         return None;
     }
-    let answer = tokio::task::spawn_blocking(move || {
-        let room = path.is_dir().then(|| disk::file_system(&path));
+    let task = tokio::task::spawn_blocking(move || {
+        let fs_stats = path.is_dir().then(|| disk::file_system(&path));
         is_in_flight.store(false, Ordering::Release);
-        room
+        fs_stats
     });
-    answer.await.ok().flatten()
+    task.await.ok().flatten()
 }
 
 #[cfg(test)]
@@ -83,13 +83,13 @@ mod tests {
             is_query_in_flight: Arc::new(AtomicBool::new(is_in_flight)),
             driver: Arc::new(StatsCache::new(&csi)),
         };
-        let found = measure(vec![
+        let measured = measure(vec![
             directory("/", false),
             directory("/tmp", true),
             directory("/dev/null", false),
         ])
         .await;
-        assert_eq!(found.iter().map(|one| one.volume.as_str()).collect::<Vec<_>>(), ["/"]);
-        assert!(found[0].file_system.capacity_bytes > 0);
+        assert_eq!(measured.iter().map(|one| one.volume.as_str()).collect::<Vec<_>>(), ["/"]);
+        assert!(measured[0].file_system.capacity_bytes > 0);
     }
 }

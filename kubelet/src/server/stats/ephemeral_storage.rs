@@ -35,27 +35,28 @@ pub struct VolumeUsage {
     pub is_on_disk: bool,
 }
 
-/// Measures each pod and stores the result in its `kept` field.
+/// Measures each pod and stores the result in its `ephemeral_usage` field.
 pub async fn measure(options: &Options, pods: &mut [PodStats]) {
-    let one = |one: &PodStats| {
-        let logs = one.containers.iter().map(|(container, _)| {
+    let measure_one = |pod_stats: &PodStats| {
+        let logs = pod_stats.containers.iter().map(|(container, _)| {
             container.log_path.parent().map(PathBuf::from).unwrap_or_default()
         });
-        of_pod(options.root.clone(), Arc::clone(&one.pod), logs.collect())
+        measure_pod(options.root.clone(), Arc::clone(&pod_stats.pod), logs.collect())
     };
-    let looks: Vec<_> = pods.iter().map(one).collect();
-    let found: Vec<_> = stream::iter(looks).buffered(CONCURRENCY).collect().await;
-    for (pod, kept) in pods.iter_mut().zip(found) {
-        pod.ephemeral_usage = kept;
+    let measurements: Vec<_> = pods.iter().map(measure_one).collect();
+    let usages: Vec<_> = stream::iter(measurements).buffered(CONCURRENCY).collect().await;
+    for (pod, ephemeral_usage) in pods.iter_mut().zip(usages) {
+        pod.ephemeral_usage = ephemeral_usage;
     }
 }
 
-async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
-    let all = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
-    let own = all
+async fn measure_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUsage {
+    let spec_volumes =
+        pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
+    let local_volumes = spec_volumes
         .iter()
         .filter_map(|volume| Some((volume, volumes::managed_directory(&root, &pod, volume)?)));
-    let volumes = own.map(|(volume, directory)| measured(volume, directory));
+    let volumes = local_volumes.map(|(volume, directory)| measure_volume(volume, directory));
     let (logs, volumes) = future::join(
         future::join_all(logs.into_iter().map(dir_size::cached_usage)),
         future::join_all(volumes),
@@ -64,17 +65,17 @@ async fn of_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> EphemeralUs
     EphemeralUsage { logs, volumes }
 }
 
-async fn measured(volume: &Volume, directory: PathBuf) -> VolumeUsage {
-    let place = directory.clone();
-    let room =
-        tokio::task::spawn_blocking(move || disk::file_system(&place)).await.unwrap_or_default();
+async fn measure_volume(volume: &Volume, directory: PathBuf) -> VolumeUsage {
+    let path = directory.clone();
+    let fs_stats =
+        tokio::task::spawn_blocking(move || disk::file_system(&path)).await.unwrap_or_default();
     let on_disk = volume.empty_dir.as_ref().is_some_and(
         |empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()),
     );
     VolumeUsage {
         name: volume.name.clone(),
         size: dir_size::cached_usage(directory).await,
-        file_system: room,
+        file_system: fs_stats,
         is_on_disk: on_disk || volume.config_map.is_some(),
     }
 }

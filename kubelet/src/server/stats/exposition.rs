@@ -47,7 +47,7 @@ impl Metric {
     }
 }
 
-pub(super) fn write(metrics: &[Metric], milliseconds: Option<i64>) -> String {
+pub(super) fn write(metrics: &[Metric], timestamp_ms: Option<i64>) -> String {
     let mut text = String::new();
     for metric in metrics {
         // Writing to a String cannot fail.
@@ -57,7 +57,7 @@ pub(super) fn write(metrics: &[Metric], milliseconds: Option<i64>) -> String {
             metric.name, metric.help, metric.name, metric.kind
         );
         for (labels, value) in &metric.samples {
-            let at = milliseconds.map(|at| format!(" {at}")).unwrap_or_default();
+            let at = timestamp_ms.map(|at| format!(" {at}")).unwrap_or_default();
             let _ = writeln!(text, "{}{labels} {value}{at}", metric.name);
         }
     }
@@ -65,20 +65,22 @@ pub(super) fn write(metrics: &[Metric], milliseconds: Option<i64>) -> String {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
-pub(super) fn number(value: u64) -> f64 {
+pub(super) fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
 pub(super) fn seconds(nanoseconds: u64) -> f64 {
-    number(nanoseconds) / 1e9
+    to_f64(nanoseconds) / 1e9
 }
 
 /// Renders `/metrics/resource` for metrics-server.
+#[deprecated(note = "resource=>render_resource_metrics")]
 pub async fn resource(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
     write(&resources(&stats), Some(stats.at.as_millisecond()))
 }
 
+#[deprecated(note = "resources=>resource_metrics")]
 fn resources(all_stats: &Stats) -> Vec<Metric> {
     let counter = |name, help| Metric::new(name, "counter", help);
     let gauge = |name, help| Metric::new(name, "gauge", help);
@@ -118,22 +120,23 @@ fn resources(all_stats: &Stats) -> Vec<Metric> {
         "resource_scrape_error",
         "[STABLE] 1 if there was an error while getting container metrics, 0 otherwise",
     );
-    for one in &all_stats.pods {
-        let pod = [("namespace", model::namespace(&one.pod)), ("pod", model::name(&one.pod))];
-        for (container, stats) in &one.containers {
+    for pod_stats in &all_stats.pods {
+        let pod =
+            [("namespace", model::namespace(&pod_stats.pod)), ("pod", model::name(&pod_stats.pod))];
+        for (container, stats) in &pod_stats.containers {
             let labels = [("container", container.name.as_str()), pod[0], pod[1]];
             container_cpu.add(&labels, seconds(stats.usage.cpu_nanoseconds));
-            container_memory.add(&labels, number(stats.usage.memory_working_set));
-            container_swap.add(&labels, number(stats.usage.memory_swap));
+            container_memory.add(&labels, to_f64(stats.usage.memory_working_set));
+            container_swap.add(&labels, to_f64(stats.usage.memory_swap));
             container_start.add(&labels, seconds(u64::try_from(container.started_at).unwrap_or(0)));
         }
-        pod_cpu.add(&pod, seconds(one.sandbox.usage.cpu_nanoseconds));
-        pod_memory.add(&pod, number(one.sandbox.usage.memory_working_set));
-        pod_swap.add(&pod, number(one.sandbox.usage.memory_swap));
+        pod_cpu.add(&pod, seconds(pod_stats.sandbox.usage.cpu_nanoseconds));
+        pod_memory.add(&pod, to_f64(pod_stats.sandbox.usage.memory_working_set));
+        pod_swap.add(&pod, to_f64(pod_stats.sandbox.usage.memory_swap));
     }
     node_cpu.add(&[], seconds(all_stats.node.node.cpu_nanoseconds));
-    node_memory.add(&[], number(all_stats.node.node.memory_working_set));
-    node_swap.add(&[], number(all_stats.node.node.memory_swap));
+    node_memory.add(&[], to_f64(all_stats.node.node.memory_working_set));
+    node_swap.add(&[], to_f64(all_stats.node.node.memory_swap));
     failed.add(&[], 0.0);
     let containers = [container_cpu, container_memory, container_swap, container_start];
     containers
@@ -143,6 +146,7 @@ fn resources(all_stats: &Stats) -> Vec<Metric> {
 }
 
 /// Renders the kubelet's own metrics for `/metrics`.
+#[deprecated(note = "kubelet=>render_kubelet_metrics")]
 pub async fn kubelet(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
     let mut name = Metric::new(
@@ -156,14 +160,14 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
         "gauge",
         "[BETA] Number of pods that have a running pod sandbox",
     );
-    running.add(&[], number(stats.pods.len() as u64));
+    running.add(&[], to_f64(stats.pods.len() as u64));
     let mut containers = Metric::new(
         "kubelet_running_containers",
         "gauge",
         "[ALPHA] Number of containers currently running",
     );
-    let count: usize = stats.pods.iter().map(|one| one.containers.len()).sum();
-    containers.add(&[("container_state", "running")], number(count as u64));
+    let count: usize = stats.pods.iter().map(|pod_stats| pod_stats.containers.len()).sum();
+    containers.add(&[("container_state", "running")], to_f64(count as u64));
     let mut build = Metric::new(
         "kubernetes_build_info",
         "gauge",
@@ -182,7 +186,7 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
             .into_iter()
             .filter_map(|role| certificate(role, &(options.certificate)(), stats.at)),
     );
-    metrics.extend(started(&pods.counters.list()));
+    metrics.extend(lifecycle_counters(&pods.counters.list()));
     metrics.extend(volumes(&stats));
     write(&metrics, None)
 }
@@ -191,14 +195,17 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
 fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
     let help = "[ALPHA] Number of volumes in Volume Manager";
     let mut metric = Metric::new("volume_manager_total_volumes", "gauge", help);
-    let there = stats.pods.iter().map(|one| &one.pod).cloned().collect::<Vec<_>>();
-    for (state, pods) in [("desired_state_of_world", pods), ("actual_state_of_world", &there)] {
+    let running_pods =
+        stats.pods.iter().map(|pod_stats| &pod_stats.pod).cloned().collect::<Vec<_>>();
+    for (state, pods) in
+        [("desired_state_of_world", pods), ("actual_state_of_world", &running_pods)]
+    {
         let mut counts = BTreeMap::<_, u64>::new();
         for volume in pods.iter().flat_map(|pod| pod.spec.as_ref()?.volumes.as_ref()).flatten() {
             *counts.entry(plugin_name(volume)).or_default() += 1;
         }
         for (plugin, count) in counts {
-            metric.add(&[("plugin_name", &plugin), ("state", state)], number(count));
+            metric.add(&[("plugin_name", &plugin), ("state", state)], to_f64(count));
         }
     }
     metric
@@ -206,8 +213,9 @@ fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
 
 /// The TTL of the node's certificate, which has both roles. The node loses access if it expires
 /// before renewal.
-fn certificate(role: &str, own: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
-    let ends = x509_parser::parse_x509_certificate(own.end_entity_cert().ok()?)
+#[deprecated(note = "certificate=>certificate_ttl")]
+fn certificate(role: &str, certified_key: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
+    let not_after = x509_parser::parse_x509_certificate(certified_key.end_entity_cert().ok()?)
         .ok()?
         .1
         .validity()
@@ -217,12 +225,12 @@ fn certificate(role: &str, own: &CertifiedKey, now: jiff::Timestamp) -> Option<M
     let mut metric =
         Metric::new(format!("kubelet_certificate_manager_{role}_ttl_seconds"), "gauge", help);
     #[allow(clippy::cast_precision_loss, reason = "metrics are floating-point numbers")]
-    metric.add(&[], (ends - now.as_second()) as f64);
+    metric.add(&[], (not_after - now.as_second()) as f64);
     Some(metric)
 }
 
 /// Counters of started and terminated pods and containers.
-fn started(list: &[(Key, u64)]) -> Vec<Metric> {
+fn lifecycle_counters(list: &[(Key, u64)]) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     for (Key { metric, kind, exit_code }, count) in list {
         let name = format!("kubelet_{metric}");
@@ -239,38 +247,38 @@ fn started(list: &[(Key, u64)]) -> Vec<Metric> {
             .iter_mut()
             .last()
             .into_iter()
-            .for_each(|metric| metric.add(&labels, number(*count)));
+            .for_each(|metric| metric.add(&labels, to_f64(*count)));
     }
     metrics
 }
 
 /// The `kubelet_volume_stats_*` metrics of PVCs, used by dashboards and alerts.
 fn volumes(stats: &Stats) -> Vec<Metric> {
-    let all = || {
-        stats
-            .pods
-            .iter()
-            .flat_map(|one| one.claims.iter().map(|claim| (model::namespace(&one.pod), claim)))
+    let claims = || {
+        stats.pods.iter().flat_map(|pod_stats| {
+            pod_stats.claims.iter().map(|claim| (model::namespace(&pod_stats.pod), claim))
+        })
     };
     let metric = |name, help, value: fn(&FileSystem) -> u64| {
         let mut metric = Metric::new(name, "gauge", help);
-        for (namespace, stats) in all() {
+        for (namespace, stats) in claims() {
             metric.add(
                 &[("namespace", namespace), ("persistentvolumeclaim", &stats.claim)],
-                number(value(&stats.file_system)),
+                to_f64(value(&stats.file_system)),
             );
         }
         metric
     };
-    let bytes_used = |room: &FileSystem| room.capacity_bytes.saturating_sub(room.available_bytes);
-    let words = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates \
+    let bytes_used =
+        |fs_stats: &FileSystem| fs_stats.capacity_bytes.saturating_sub(fs_stats.available_bytes);
+    let message = "[ALPHA] Abnormal volume health status. The count is either 1 or 0. 1 indicates \
                  the volume is unhealthy, 0 indicates volume is healthy";
-    let mut health = Metric::new("kubelet_volume_stats_health_status_abnormal", "gauge", words);
-    for (namespace, stats) in all() {
+    let mut health = Metric::new("kubelet_volume_stats_health_status_abnormal", "gauge", message);
+    for (namespace, stats) in claims() {
         if let Some(is_abnormal) = stats.is_abnormal {
             let labels =
                 [("namespace", namespace), ("persistentvolumeclaim", stats.claim.as_str())];
-            health.add(&labels, number(u64::from(is_abnormal)));
+            health.add(&labels, to_f64(u64::from(is_abnormal)));
         }
     }
     vec![
@@ -278,27 +286,27 @@ fn volumes(stats: &Stats) -> Vec<Metric> {
         metric(
             "kubelet_volume_stats_available_bytes",
             "[ALPHA] Number of available bytes in the volume",
-            |room| room.available_bytes,
+            |fs_stats| fs_stats.available_bytes,
         ),
         metric(
             "kubelet_volume_stats_capacity_bytes",
             "[ALPHA] Capacity in bytes of the volume",
-            |room| room.capacity_bytes,
+            |fs_stats| fs_stats.capacity_bytes,
         ),
         metric(
             "kubelet_volume_stats_inodes",
             "[ALPHA] Maximum number of inodes in the volume",
-            |room| room.inodes,
+            |fs_stats| fs_stats.inodes,
         ),
         metric(
             "kubelet_volume_stats_inodes_free",
             "[ALPHA] Number of free inodes in the volume",
-            |room| room.inodes_free,
+            |fs_stats| fs_stats.inodes_free,
         ),
         metric(
             "kubelet_volume_stats_inodes_used",
             "[ALPHA] Number of used inodes in the volume",
-            |room| room.inodes.saturating_sub(room.inodes_free),
+            |fs_stats| fs_stats.inodes.saturating_sub(fs_stats.inodes_free),
         ),
         metric(
             "kubelet_volume_stats_used_bytes",
@@ -353,7 +361,7 @@ mod tests {
             (key("started_containers_total", "container", None), 4),
             (key("terminated_containers_total", "container", Some(139)), 1),
         ];
-        let text = write(&started(&counts), None);
+        let text = write(&lifecycle_counters(&counts), None);
         assert!(text.contains("{container_type=\"container\",exit_code=\"139\"} 1\n"), "{text}");
         assert!(text.contains("\nkubelet_started_pods_total 3\n"), "{text}");
         assert!(

@@ -60,6 +60,7 @@ pub struct Stats {
     pub memory_bytes: u64,
     pub node_name: String,
     /// Collection time.
+    #[deprecated(note = "at=>collected_at")]
     pub at: jiff::Timestamp,
 }
 
@@ -71,13 +72,13 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.unwrap_or_default();
     let running = runtime.list_containers().await.unwrap_or_default();
-    let known: HashMap<_, _> =
+    let pods_by_uid: HashMap<_, _> =
         pods.list().into_iter().map(|pod| (model::uid(&pod).to_owned(), pod)).collect();
     let ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
-    let looks = ready.filter_map(|sandbox| {
-        let pod = Arc::clone(known.get(&sandbox.pod_uid)?);
-        let inside = running.iter().filter(|container| container.sandbox_id == sandbox.id);
-        let inside: Vec<_> = inside
+    let measurements = ready.filter_map(|sandbox| {
+        let pod = Arc::clone(pods_by_uid.get(&sandbox.pod_uid)?);
+        let pod_containers = running.iter().filter(|container| container.sandbox_id == sandbox.id);
+        let pod_containers: Vec<_> = pod_containers
             .filter(|container| container.state == ContainerState::Running)
             .cloned()
             .collect();
@@ -85,7 +86,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
         Some(async move {
             let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
             let mut containers = Vec::new();
-            for container in inside {
+            for container in pod_containers {
                 if let Ok(stats) = options.cgroups.container_stats(&container.id).await {
                     containers.push((container, stats));
                 }
@@ -106,11 +107,14 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
     });
     // Collect the futures first: a stream holding the borrowing closure cannot be used in a spawned
     // task.
-    let looks: Vec<_> = looks.collect();
-    let mut all_stats: Vec<_> =
-        stream::iter(looks).buffer_unordered(CONCURRENCY).filter_map(future::ready).collect().await;
-    all_stats.sort_by_key(|one| {
-        (model::namespace(&one.pod).to_owned(), model::name(&one.pod).to_owned())
+    let measurements: Vec<_> = measurements.collect();
+    let mut all_stats: Vec<_> = stream::iter(measurements)
+        .buffer_unordered(CONCURRENCY)
+        .filter_map(future::ready)
+        .collect()
+        .await;
+    all_stats.sort_by_key(|pod_stats| {
+        (model::namespace(&pod_stats.pod).to_owned(), model::name(&pod_stats.pod).to_owned())
     });
     Stats {
         node: options.cgroups.node_stats().await.unwrap_or_default(),
@@ -124,18 +128,18 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
 /// Builds a response in the Prometheus text format.
 pub fn text(metrics: &str) -> Response<Body> {
     let mut response = super::text(http::StatusCode::OK, metrics);
-    let kind = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
-    response.headers_mut().insert("content-type", kind);
+    let content_type = http::HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert("content-type", content_type);
     response
 }
 
 /// The effective KubeletConfiguration, for `/configz`.
 pub fn configuration(options: &Options) -> Value {
     let configuration = &options.configuration;
-    let in_words = |span: std::time::Duration| format!("{}s", span.as_secs());
+    let format_duration = |duration: std::time::Duration| format!("{}s", duration.as_secs());
     let eviction = &configuration.eviction;
     let thresholds = |thresholds: &Thresholds| -> BTreeMap<_, _> {
-        thresholds.iter().map(|(signal, least)| (signal.name(), least.to_string())).collect()
+        thresholds.iter().map(|(signal, value)| (signal.name(), value.to_string())).collect()
     };
     let mut hard = thresholds(&eviction.hard);
     for (name, _) in DEFAULTS {
@@ -146,7 +150,7 @@ pub fn configuration(options: &Options) -> Value {
     let grace_period: BTreeMap<_, _> = eviction
         .soft
         .iter()
-        .map(|(signal, threshold)| (signal.name(), in_words(threshold.grace_period)))
+        .map(|(signal, threshold)| (signal.name(), format_duration(threshold.grace_period)))
         .collect();
     let shutdown = configuration.shutdown.iter().map(|period| {
         json!({
@@ -154,7 +158,7 @@ pub fn configuration(options: &Options) -> Value {
             "shutdownGracePeriodSeconds": period.grace.as_secs(),
         })
     });
-    let own = json!({
+    let general = json!({
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": "KubeletConfiguration",
         "clusterDomain": options.cluster_domain,
@@ -166,7 +170,7 @@ pub fn configuration(options: &Options) -> Value {
         "port": options.listen.port(),
         "allowedUnsafeSysctls": configuration.unsafe_sysctls,
         "crashLoopBackOff": {
-            "maxContainerRestartPeriod": in_words(configuration.restart_wait_max),
+            "maxContainerRestartPeriod": format_duration(configuration.restart_wait_max),
         },
         "cpuManagerPolicy": if configuration.cpu_policy.is_static { "static" } else { "none" },
         "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() {
@@ -186,7 +190,7 @@ pub fn configuration(options: &Options) -> Value {
             |bytes| bytes.to_string(),
         ),
         "containerLogMaxFiles": configuration.logs.files_max,
-        "containerLogMonitorInterval": in_words(configuration.logs_period),
+        "containerLogMonitorInterval": format_duration(configuration.logs_period),
         "enableSystemLogHandler": configuration.system_logs,
         "enableSystemLogQuery": configuration.log_query,
         "seccompDefault": configuration.seccomp_default,
@@ -203,18 +207,18 @@ pub fn configuration(options: &Options) -> Value {
         "evictionSoftGracePeriod": grace_period,
         "evictionMinimumReclaim": thresholds(&eviction.reclaim),
         "evictionMaxPodGracePeriod": eviction.grace_max.as_secs(),
-        "evictionPressureTransitionPeriod": in_words(eviction.transition),
+        "evictionPressureTransitionPeriod": format_duration(eviction.transition),
         "imageGCHighThresholdPercent": configuration.images.high,
         "imageGCLowThresholdPercent": configuration.images.low,
-        "imageMinimumGCAge": in_words(configuration.images.age_min),
-        "imageMaximumGCAge": in_words(configuration.images.age_max.unwrap_or_default()),
+        "imageMinimumGCAge": format_duration(configuration.images.age_min),
+        "imageMaximumGCAge": format_duration(configuration.images.age_max.unwrap_or_default()),
         "serializeImagePulls": configuration.pulls_max == 1,
         "maxParallelImagePulls": configuration.pulls_max,
         "imagePullCredentialsVerificationPolicy": configuration.verification.policy(),
     });
     let mut fields = fixed_values();
     fields.extend(
-        [own, images_and_eviction]
+        [general, images_and_eviction]
             .iter()
             .filter_map(Value::as_object)
             .flatten()

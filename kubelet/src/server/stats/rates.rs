@@ -15,6 +15,7 @@ pub struct Rates(BTreeMap<String, Sample>);
 
 #[derive(Clone, Copy)]
 struct Sample {
+    #[deprecated(note = "at=>sampled_at")]
     at: Timestamp,
     cpu_nanoseconds: u64,
     rate: Option<u64>,
@@ -25,26 +26,27 @@ impl Rates {
     pub fn update<'a>(
         &mut self,
         now: Timestamp,
-        all: impl Iterator<Item = (String, &'a mut Usage)>,
+        usages: impl Iterator<Item = (String, &'a mut Usage)>,
     ) {
-        let mut seen = BTreeMap::new();
-        for (name, usage) in all {
+        let mut samples = BTreeMap::new();
+        for (name, usage) in usages {
             let fresh = Sample { at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
-            let next = self.0.get(&name).map_or(fresh, |before| {
-                let elapsed = now.duration_since(before.at).unsigned_abs();
+            let next = self.0.get(&name).map_or(fresh, |previous| {
+                let elapsed = now.duration_since(previous.at).unsigned_abs();
                 if elapsed < INTERVAL_MIN {
-                    return *before;
+                    return *previous;
                 }
-                let used = u128::from(usage.cpu_nanoseconds.saturating_sub(before.cpu_nanoseconds));
+                let used =
+                    u128::from(usage.cpu_nanoseconds.saturating_sub(previous.cpu_nanoseconds));
                 Sample {
                     rate: u64::try_from(used * 1_000_000_000 / elapsed.as_nanos()).ok(),
                     ..fresh
                 }
             });
             usage.cpu_rate = next.rate;
-            seen.insert(name, next);
+            samples.insert(name, next);
         }
-        self.0 = seen;
+        self.0 = samples;
     }
 }
 
@@ -55,19 +57,19 @@ mod tests {
     #[test]
     fn cpu_rate_is_computed_from_two_samples() {
         let mut rates = Rates::default();
-        let mut look = |milliseconds: i64, cpu_nanoseconds: u64| {
+        let mut sample = |milliseconds: i64, cpu_nanoseconds: u64| {
             let mut usage = Usage { cpu_nanoseconds, ..Usage::default() };
             let now = Timestamp::from_millisecond(milliseconds).unwrap_or_default();
             rates.update(now, std::iter::once(("a".to_owned(), &mut usage)));
             usage.cpu_rate
         };
-        assert_eq!(look(0, 5_000), None);
-        assert_eq!(look(2_000, 1_000_005_000), Some(500_000_000));
+        assert_eq!(sample(0, 5_000), None);
+        assert_eq!(sample(2_000, 1_000_005_000), Some(500_000_000));
         assert_eq!(
-            look(2_100, 9_000_000_000),
+            sample(2_100, 9_000_000_000),
             Some(500_000_000),
             "the previous rate is reused within the minimum interval"
         );
-        assert_eq!(look(4_000, 1_000_005_000), Some(0));
+        assert_eq!(sample(4_000, 1_000_005_000), Some(0));
     }
 }

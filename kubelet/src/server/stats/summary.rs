@@ -32,22 +32,24 @@ pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Va
 }
 
 /// Adds the node stats that do not come from cgroups: boot time, network interfaces and processes.
-fn add_host_stats(node: &mut Value, at: &str) {
+fn add_host_stats(node: &mut Value, timestamp: &str) {
     let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    let began = read("/proc/stat")
+    let boot_time = read("/proc/stat")
         .lines()
         .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
-    node["startTime"] = json!(began.and_then(|began| Timestamp::from_second(began).ok()).map(time));
-    node["network"] = network(at, &traffic::of_node(&read("/proc/net/dev")));
+    node["startTime"] =
+        json!(boot_time.and_then(|boot_time| Timestamp::from_second(boot_time).ok()).map(time));
+    node["network"] = network(timestamp, &traffic::parse_node_counters(&read("/proc/net/dev")));
     if let Some(processes) = eviction::processes() {
         let running = processes.capacity.saturating_sub(processes.available);
-        node["rlimit"] = json!({ "time": at, "maxpid": processes.capacity, "curproc": running });
+        node["rlimit"] =
+            json!({ "time": timestamp, "maxpid": processes.capacity, "curproc": running });
     }
 }
 
 /// Interface stats. The top-level fields describe `eth0`, if it exists.
-fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
-    let one = |(name, network): &(&str, Network)| {
+fn network(timestamp: &str, interfaces: &[(&str, Network)]) -> Value {
+    let render_interface = |(name, network): &(&str, Network)| {
         json!({
             "name": name,
             "rxBytes": network.received.bytes, "rxErrors": network.received.errors,
@@ -57,17 +59,17 @@ fn network(at: &str, interfaces: &[(&str, Network)]) -> Value {
     let mut summary = interfaces
         .iter()
         .find(|(name, _)| *name == "eth0")
-        .map_or_else(|| json!({ "name": "" }), one);
-    summary["time"] = json!(at);
-    summary["interfaces"] = interfaces.iter().map(one).collect();
+        .map_or_else(|| json!({ "name": "" }), render_interface);
+    summary["time"] = json!(timestamp);
+    summary["interfaces"] = interfaces.iter().map(render_interface).collect();
     summary
 }
 
 /// Returns the `Usage` of every cgroup that needs a CPU rate, each with a stable, unique key.
 fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
-    let pods = all_stats.pods.iter_mut().flat_map(|one| {
-        let pod = (model::uid(&one.pod).to_owned(), &mut one.sandbox.usage);
-        let containers = one
+    let pods = all_stats.pods.iter_mut().flat_map(|pod_stats| {
+        let pod = (model::uid(&pod_stats.pod).to_owned(), &mut pod_stats.sandbox.usage);
+        let containers = pod_stats
             .containers
             .iter_mut()
             .map(|(container, stats)| (container.id.clone(), &mut stats.usage));
@@ -82,16 +84,17 @@ fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
     node.into_iter().chain(system).chain(pods)
 }
 
-fn time(at: Timestamp) -> String {
-    at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+#[deprecated(note = "time=>format_time")]
+fn time(timestamp: Timestamp) -> String {
+    timestamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-fn time_of(nanoseconds: i64) -> String {
+fn format_nanoseconds(nanoseconds: i64) -> String {
     Timestamp::from_nanosecond(i128::from(nanoseconds)).map(time).unwrap_or_default()
 }
 
-fn cpu(at: &str, usage: &Usage) -> Value {
-    let mut cpu = json!({ "time": at, "usageCoreNanoSeconds": usage.cpu_nanoseconds });
+fn cpu(timestamp: &str, usage: &Usage) -> Value {
+    let mut cpu = json!({ "time": timestamp, "usageCoreNanoSeconds": usage.cpu_nanoseconds });
     if let Some(rate) = usage.cpu_rate {
         cpu["usageNanoCores"] = json!(rate);
     }
@@ -111,121 +114,132 @@ fn add_pressure(stats: &mut Value, pressure: Option<Pressure>) {
 }
 
 /// Adds swap usage and I/O pressure.
-fn with_disks(mut summary: Value, at: &str, usage: &Usage) -> Value {
-    summary["swap"] = json!({ "time": at, "swapUsageBytes": usage.memory_swap });
+fn with_swap_and_io(mut summary: Value, timestamp: &str, usage: &Usage) -> Value {
+    summary["swap"] = json!({ "time": timestamp, "swapUsageBytes": usage.memory_swap });
     if usage.pressures.io.is_some() {
-        summary["io"] = json!({ "time": at });
+        summary["io"] = json!({ "time": timestamp });
         add_pressure(&mut summary["io"], usage.pressures.io);
     }
     summary
 }
 
 /// `available` defaults to the cgroup's limit minus its working set.
-fn memory(at: &str, usage: &Usage, available: Option<u64>) -> Value {
-    let left = usage.memory_limit.map(|limit| limit.saturating_sub(usage.memory_working_set));
+fn memory(timestamp: &str, usage: &Usage, available: Option<u64>) -> Value {
+    let below_limit =
+        usage.memory_limit.map(|limit| limit.saturating_sub(usage.memory_working_set));
     let mut memory = json!({
-        "time": at,
+        "time": timestamp,
         "usageBytes": usage.memory_usage,
         "workingSetBytes": usage.memory_working_set,
         "rssBytes": usage.memory_rss,
         "pageFaults": usage.page_faults,
         "majorPageFaults": usage.major_page_faults,
     });
-    if let Some(available) = available.or(left) {
+    if let Some(available) = available.or(below_limit) {
         memory["availableBytes"] = json!(available);
     }
     add_pressure(&mut memory, usage.pressures.memory);
     memory
 }
 
-fn file_system(at: &str, room: &FileSystem, used_bytes: u64, inodes_used: u64) -> Value {
+fn file_system(timestamp: &str, fs_stats: &FileSystem, used_bytes: u64, inodes_used: u64) -> Value {
     json!({
-        "time": at,
-        "availableBytes": room.available_bytes,
-        "capacityBytes": room.capacity_bytes,
+        "time": timestamp,
+        "availableBytes": fs_stats.available_bytes,
+        "capacityBytes": fs_stats.capacity_bytes,
         "usedBytes": used_bytes,
-        "inodesFree": room.inodes_free,
-        "inodes": room.inodes,
+        "inodesFree": fs_stats.inodes_free,
+        "inodes": fs_stats.inodes,
         "inodesUsed": inodes_used,
     })
 }
 
 fn container(
-    at: &str,
-    room: &FileSystem,
+    timestamp: &str,
+    fs_stats: &FileSystem,
     (container, stats): &(Container, ContainerStats),
     log: DiskUsage,
 ) -> Value {
     let summary = json!({
         "name": container.name,
-        "startTime": time_of(container.started_at),
-        "cpu": cpu(at, &stats.usage),
-        "memory": memory(at, &stats.usage, None),
-        "rootfs": file_system(at, room, stats.written_bytes, stats.written_inodes),
-        "logs": file_system(at, room, log.bytes, log.inodes),
+        "startTime": format_nanoseconds(container.started_at),
+        "cpu": cpu(timestamp, &stats.usage),
+        "memory": memory(timestamp, &stats.usage, None),
+        "rootfs": file_system(timestamp, fs_stats, stats.written_bytes, stats.written_inodes),
+        "logs": file_system(timestamp, fs_stats, log.bytes, log.inodes),
     });
-    with_disks(summary, at, &stats.usage)
+    with_swap_and_io(summary, timestamp, &stats.usage)
 }
 
-fn pod(at: &str, room: &FileSystem, all_stats: &PodStats) -> Value {
-    let usage = &all_stats.sandbox.usage;
-    let kept = &all_stats.ephemeral_usage;
-    let written = all_stats
+fn pod(timestamp: &str, fs_stats: &FileSystem, pod_stats: &PodStats) -> Value {
+    let usage = &pod_stats.sandbox.usage;
+    let ephemeral_usage = &pod_stats.ephemeral_usage;
+    let written = pod_stats
         .containers
         .iter()
         .map(|(_, stats)| DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes });
-    let volumes = kept.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
-    let parts = written.chain(kept.logs.iter().copied()).chain(volumes);
+    let volumes =
+        ephemeral_usage.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
+    let parts = written.chain(ephemeral_usage.logs.iter().copied()).chain(volumes);
     let mut written = DiskUsage::default();
     parts.for_each(|part| written += part);
-    let logs = kept.logs.iter().copied().chain(std::iter::repeat(DiskUsage::default()));
+    let logs = ephemeral_usage.logs.iter().copied().chain(std::iter::repeat(DiskUsage::default()));
     let mut summary = json!({
         "podRef": {
-            "name": model::name(&all_stats.pod),
-            "namespace": model::namespace(&all_stats.pod),
-            "uid": model::uid(&all_stats.pod),
+            "name": model::name(&pod_stats.pod),
+            "namespace": model::namespace(&pod_stats.pod),
+            "uid": model::uid(&pod_stats.pod),
         },
-        "startTime": time_of(all_stats.started_at),
-        "containers": all_stats.containers.iter()
+        "startTime": format_nanoseconds(pod_stats.started_at),
+        "containers": pod_stats.containers.iter()
             .zip(logs)
-            .map(|(one, log)| container(at, room, one, log))
+            .map(|(entry, log)| container(timestamp, fs_stats, entry, log))
             .collect::<Vec<_>>(),
-        "cpu": cpu(at, usage),
-        "memory": memory(at, usage, None),
-        "ephemeral-storage": file_system(at, room, written.bytes, written.inodes),
+        "cpu": cpu(timestamp, usage),
+        "memory": memory(timestamp, usage, None),
+        "ephemeral-storage": file_system(timestamp, fs_stats, written.bytes, written.inodes),
         "process_stats": { "process_count": usage.processes },
     });
-    let own = |volume: &VolumeUsage| {
+    let render_volume = |volume: &VolumeUsage| {
         let mut summary =
-            file_system(at, &volume.file_system, volume.size.bytes, volume.size.inodes);
+            file_system(timestamp, &volume.file_system, volume.size.bytes, volume.size.inodes);
         summary["name"] = json!(volume.name);
         summary
     };
-    let claimed = |claim: &ClaimStats| {
-        let room = &claim.file_system;
-        let used = room.capacity_bytes.saturating_sub(room.available_bytes);
-        let mut volume = file_system(at, room, used, room.inodes.saturating_sub(room.inodes_free));
+    let render_claim = |claim: &ClaimStats| {
+        let fs_stats = &claim.file_system;
+        let used = fs_stats.capacity_bytes.saturating_sub(fs_stats.available_bytes);
+        let mut volume = file_system(
+            timestamp,
+            fs_stats,
+            used,
+            fs_stats.inodes.saturating_sub(fs_stats.inodes_free),
+        );
         volume["name"] = json!(claim.volume);
         volume["pvcRef"] =
-            json!({ "name": claim.claim, "namespace": model::namespace(&all_stats.pod) });
+            json!({ "name": claim.claim, "namespace": model::namespace(&pod_stats.pod) });
         volume
     };
-    let volumes: Vec<_> =
-        kept.volumes.iter().map(own).chain(all_stats.claims.iter().map(claimed)).collect();
+    let volumes: Vec<_> = ephemeral_usage
+        .volumes
+        .iter()
+        .map(render_volume)
+        .chain(pod_stats.claims.iter().map(render_claim))
+        .collect();
     if !volumes.is_empty() {
         summary["volume"] = json!(volumes);
     }
-    if let Some(carried) = all_stats.sandbox.network {
-        summary["network"] = network(at, &[("eth0", carried)]);
+    if let Some(counters) = pod_stats.sandbox.network {
+        summary["network"] = network(timestamp, &[("eth0", counters)]);
     }
-    with_disks(summary, at, usage)
+    with_swap_and_io(summary, timestamp, usage)
 }
 
 fn render(stats: &Stats) -> Value {
-    let at = time(stats.at);
-    let room = &stats.node.file_system;
-    let used = room.capacity_bytes.saturating_sub(room.available_bytes);
-    let inodes_used = room.inodes.saturating_sub(room.inodes_free);
+    let timestamp = time(stats.at);
+    let fs_stats = &stats.node.file_system;
+    let used = fs_stats.capacity_bytes.saturating_sub(fs_stats.available_bytes);
+    let inodes_used = fs_stats.inodes.saturating_sub(fs_stats.inodes_free);
     let available = stats.memory_bytes.saturating_sub(stats.node.node.memory_working_set);
     // The kubelet and the runtime are one process, so both report its usage, as Kubernetes does for
     // a shared cgroup.
@@ -234,31 +248,30 @@ fn render(stats: &Stats) -> Value {
         .system
         .iter()
         .flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
-    let pods_of_node =
-        SystemCgroupStats { usage: stats.node.pods, created_at: stats.node.pods_since };
-    let groups = system.chain([("pods", &pods_of_node)]).map(
-        |(name, SystemCgroupStats { usage, created_at })| {
-            let group = json!({
-                "name": name,
-                "startTime": time_of(*created_at),
-                "cpu": cpu(&at, usage),
-                "memory": memory(&at, usage, None),
-            });
-            with_disks(group, &at, usage)
-        },
-    );
-    let images = file_system(&at, room, stats.node.image_bytes, inodes_used);
+    let pods_cgroup = SystemCgroupStats { usage: stats.node.pods, created_at: stats.node.pods_since };
+    let system_containers = system.chain([("pods", &pods_cgroup)]).map(|(name, SystemCgroupStats { usage, created_at })| {
+        let system_container = json!({
+            "name": name,
+            "startTime": format_nanoseconds(*created_at),
+            "cpu": cpu(&timestamp, usage),
+            "memory": memory(&timestamp, usage, None),
+        });
+        with_swap_and_io(system_container, &timestamp, usage)
+    });
+    let images = file_system(&timestamp, fs_stats, stats.node.image_bytes, inodes_used);
     let node = json!({
         "nodeName": stats.node_name,
-        "systemContainers": groups.collect::<Vec<_>>(),
-        "cpu": cpu(&at, &stats.node.node),
-        "memory": memory(&at, &stats.node.node, Some(available)),
-        "fs": file_system(&at, room, used, inodes_used),
+        "systemContainers": system_containers.collect::<Vec<_>>(),
+        "cpu": cpu(&timestamp, &stats.node.node),
+        "memory": memory(&timestamp, &stats.node.node, Some(available)),
+        "fs": file_system(&timestamp, fs_stats, used, inodes_used),
         "runtime": { "imageFs": images, "containerFs": images },
     });
     json!({
-        "node": with_disks(node, &at, &stats.node.node),
-        "pods": stats.pods.iter().map(|one| pod(&at, room, one)).collect::<Vec<_>>(),
+        "node": with_swap_and_io(node, &timestamp, &stats.node.node),
+        "pods": stats.pods.iter()
+            .map(|pod_stats| pod(&timestamp, fs_stats, pod_stats))
+            .collect::<Vec<_>>(),
     })
 }
 
@@ -276,9 +289,9 @@ mod tests {
 
     #[test]
     fn summary_reports_node_and_pod_stats() {
-        let waited = Stall { microseconds: 9, averages: [125, 0, 0] };
+        let stall_seconds = Stall { microseconds: 9, averages: [125, 0, 0] };
         let pressures = Pressures {
-            io: Some(Pressure { some: waited, ..Pressure::default() }),
+            io: Some(Pressure { some: stall_seconds, ..Pressure::default() }),
             ..Pressures::default()
         };
         let usage = Usage {
@@ -326,39 +339,48 @@ mod tests {
             node_name: "a".into(),
             at: Timestamp::UNIX_EPOCH,
         };
-        let mut shown = render(&stats);
-        add_host_stats(&mut shown["node"], "now");
-        let groups = shown["node"]["systemContainers"].as_array().into_iter().flatten();
-        let groups: Vec<_> = groups
-            .map(|group| (group["name"].as_str(), group["memory"]["rssBytes"].as_u64()))
+        let mut summary = render(&stats);
+        add_host_stats(&mut summary["node"], "now");
+        let system_containers =
+            summary["node"]["systemContainers"].as_array().into_iter().flatten();
+        let system_containers: Vec<_> = system_containers
+            .map(|system_container| {
+                (system_container["name"].as_str(), system_container["memory"]["rssBytes"].as_u64())
+            })
             .collect();
         assert_eq!(
-            groups,
+            system_containers,
             [(Some("kubelet"), Some(6)), (Some("runtime"), Some(6)), (Some("pods"), Some(0))]
         );
-        assert_eq!(shown["pods"][0]["podRef"]["name"], "web");
+        assert_eq!(summary["pods"][0]["podRef"]["name"], "web");
         assert_eq!(
-            shown["pods"][0]["cpu"],
+            summary["pods"][0]["cpu"],
             json!({"time": "1970-01-01T00:00:00Z", "usageCoreNanoSeconds": 5, "usageNanoCores": 3})
         );
-        assert_eq!(shown["pods"][0]["memory"]["workingSetBytes"], 7);
+        assert_eq!(summary["pods"][0]["memory"]["workingSetBytes"], 7);
         let some = json!({"total": 9, "avg10": 1.25, "avg60": 0.0, "avg300": 0.0});
-        assert_eq!(shown["pods"][0]["io"]["psi"]["some"], some);
-        assert!(shown["node"].get("io").is_none(), "io is omitted when the kernel reports no PSI");
-        assert_eq!(shown["node"]["memory"]["availableBytes"], 70);
-        assert!(shown["pods"][0].get("network").is_none());
-        assert_eq!(shown["pods"][0]["volume"][2]["pvcRef"]["name"], "c");
+        assert_eq!(summary["pods"][0]["io"]["psi"]["some"], some);
+        assert!(
+            summary["node"].get("io").is_none(),
+            "io is omitted when the kernel reports no PSI"
+        );
+        assert_eq!(summary["node"]["memory"]["availableBytes"], 70);
+        assert!(summary["pods"][0].get("network").is_none());
+        assert_eq!(summary["pods"][0]["volume"][2]["pvcRef"]["name"], "c");
         assert_eq!(
-            (&shown["pods"][0]["volume"][0]["name"], &shown["pods"][0]["volume"][1]["usedBytes"]),
+            (
+                &summary["pods"][0]["volume"][0]["name"],
+                &summary["pods"][0]["volume"][1]["usedBytes"]
+            ),
             (&json!("own"), &json!(5))
         );
         assert_eq!(
-            shown["pods"][0]["ephemeral-storage"]["usedBytes"], 20,
+            summary["pods"][0]["ephemeral-storage"]["usedBytes"], 20,
             "memory-backed volumes do not count as ephemeral storage"
         );
         assert!(
-            shown["node"]["rlimit"]["curproc"].as_u64() > Some(0)
-                && shown["node"]["startTime"].is_string()
+            summary["node"]["rlimit"]["curproc"].as_u64() > Some(0)
+                && summary["node"]["startTime"].is_string()
         );
     }
 }

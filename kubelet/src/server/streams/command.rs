@@ -7,15 +7,15 @@ use http::HeaderMap;
 use tokio::sync::mpsc;
 
 use super::{
-    Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions, spdy,
-    websocket,
+    Connection, Incoming, MESSAGES_MAX, Outgoing, Remote, STREAM_PROTOCOL, StreamOptions,
+    UpgradeError, spdy, websocket,
 };
 
 /// SPDY subprotocols in order of preference. Before v4 the result is plain text, and v2 cannot
 /// resize.
 const PROTOCOLS: [&str; 3] = ["v4.channel.k8s.io", "v3.channel.k8s.io", "v2.channel.k8s.io"];
 /// How long a client may take to open its streams.
-const STREAMS_DEADLINE: Duration = Duration::from_secs(30);
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The negotiated transport.
 pub enum Transport {
@@ -26,21 +26,20 @@ pub enum Transport {
 }
 
 impl Transport {
-    /// Negotiates the transport from the request headers. The error is a message for the client.
-    pub fn choose(headers: &HeaderMap) -> Result<Self, String> {
+    /// Negotiates the transport from the request headers.
+    pub fn choose(headers: &HeaderMap) -> Result<Self, UpgradeError> {
         if websocket::key(headers).is_some() {
             return websocket::Protocol::choose(headers).map(Self::WebSocket);
         }
         if !super::upgrades_to(headers, "SPDY/3.1") {
-            return Err("Upgrade request required".to_owned());
+            return Err(UpgradeError::NotAnUpgrade);
         }
         let offered = super::offered(headers, STREAM_PROTOCOL);
-        let known = PROTOCOLS.into_iter().find(|known| offered.iter().any(|one| one == known));
-        known.map(Self::Spdy).ok_or_else(|| {
-            format!(
-                "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
-                 server accepts {PROTOCOLS:?}"
-            )
+        let supported =
+            PROTOCOLS.into_iter().find(|supported| offered.iter().any(|offer| offer == supported));
+        supported.map(Self::Spdy).ok_or_else(|| UpgradeError::NoCommonSpdyProtocol {
+            offered,
+            accepted: format!("{PROTOCOLS:?}"),
         })
     }
 
@@ -53,19 +52,19 @@ impl Transport {
     }
 
     /// Sets up the transport and waits for the client to open its streams.
-    pub async fn connect(self, connection: Connection, wanted: StreamOptions) -> Option<Remote> {
+    pub async fn connect(self, connection: Connection, options: StreamOptions) -> Option<Remote> {
         match self {
             Self::WebSocket(protocol) => {
-                Some(websocket::connect(connection, protocol, wanted).await)
+                Some(websocket::connect(connection, protocol, options).await)
             }
             Self::Spdy(protocol) => {
                 let streams = spdy::serve(connection);
                 let opened = tokio::time::timeout(
-                    STREAMS_DEADLINE,
-                    Streams::collect(streams, protocol, wanted),
+                    STREAM_CREATION_TIMEOUT,
+                    Streams::collect(streams, protocol, options),
                 )
                 .await;
-                opened.ok().flatten().map(|streams| streams.join(protocol))
+                opened.ok().flatten().map(|streams| streams.into_remote(protocol))
             }
         }
     }
@@ -79,7 +78,7 @@ struct Streams {
     stdout: Option<spdy::Stream>,
     stderr: Option<spdy::Stream>,
     resize: Option<spdy::Stream>,
-    more: Option<mpsc::Receiver<spdy::Stream>>,
+    stream_receiver: Option<mpsc::Receiver<spdy::Stream>>,
 }
 
 impl Streams {
@@ -87,13 +86,13 @@ impl Streams {
     async fn collect(
         mut opened: mpsc::Receiver<spdy::Stream>,
         protocol: &str,
-        wanted: StreamOptions,
+        options: StreamOptions,
     ) -> Option<Self> {
         let mut streams = Self::default();
-        let resizes = wanted.tty && protocol != "v2.channel.k8s.io";
-        let expected = [true, wanted.stdin, wanted.stdout, wanted.stderr, resizes]
+        let resizes = options.tty && protocol != "v2.channel.k8s.io";
+        let expected = [true, options.stdin, options.stdout, options.stderr, resizes]
             .into_iter()
-            .filter(|wanted| *wanted)
+            .filter(|is_requested| *is_requested)
             .count();
         for _ in 0..expected {
             let stream = opened.recv().await?;
@@ -108,34 +107,34 @@ impl Streams {
             *slot = Some(stream);
         }
         // The connection stays open only while this receiver exists.
-        streams.more = Some(opened);
+        streams.stream_receiver = Some(opened);
         Some(streams)
     }
 
-    fn join(self, protocol: &str) -> Remote {
+    fn into_remote(self, protocol: &str) -> Remote {
         let (sender, incoming) = mpsc::channel(MESSAGES_MAX);
         let (outgoing, mut receiver) = mpsc::channel(MESSAGES_MAX);
-        let Self { error, stdin, stdout, stderr, resize, more } = self;
-        if let Some(spdy::Stream { mut contents, sender: back, .. }) = stdin {
+        let Self { error, stdin, stdout, stderr, resize, stream_receiver } = self;
+        if let Some(spdy::Stream { mut contents, sender: reply_sender, .. }) = stdin {
             let sender = sender.clone();
             tokio::spawn(async move {
                 // Keep the server's side of stdin open, or the client stops sending.
-                let _back = back;
+                let _reply_sender = reply_sender;
                 while let Some(chunk) = contents.recv().await {
-                    if sender.send(Incoming::Input(chunk)).await.is_err() {
+                    if sender.send(Incoming::Stdin(chunk)).await.is_err() {
                         return;
                     }
                 }
                 // The session may have ended.
-                let _ = sender.send(Incoming::EndOfInput).await;
+                let _ = sender.send(Incoming::StdinClosed).await;
             });
         }
-        if let Some(spdy::Stream { contents: mut sizes, sender: back, .. }) = resize {
+        if let Some(spdy::Stream { contents: mut sizes, sender: reply_sender, .. }) = resize {
             let sender = sender.clone();
             tokio::spawn(async move {
-                let _back = back;
+                let _reply_sender = reply_sender;
                 while let Some(contents) = sizes.recv().await {
-                    if let Some(size) = websocket::size(&contents)
+                    if let Some(size) = websocket::parse_resize(&contents)
                         && sender.send(size).await.is_err()
                     {
                         return;
@@ -143,23 +142,23 @@ impl Streams {
                 }
             });
         }
-        if let Some(mut more) = more {
+        if let Some(mut stream_receiver) = stream_receiver {
             // End the session when the client disconnects.
             tokio::spawn(async move {
                 tokio::select! {
                     () = sender.closed() => {}
-                    () = async { while more.recv().await.is_some() {} } => {}
+                    () = async { while stream_receiver.recv().await.is_some() {} } => {}
                 }
             });
         }
-        let status = protocol == PROTOCOLS[0];
+        let sends_status = protocol == PROTOCOLS[0];
         tokio::spawn(async move {
-            while let Some(receiver) = receiver.recv().await {
-                let (stream, chunk) = match receiver {
-                    Outgoing::Begun => continue,
-                    Outgoing::Output(chunk) => (&stdout, chunk),
-                    Outgoing::Errors(chunk) => (&stderr, chunk),
-                    Outgoing::Result(result) if status => (&error, result.to_string().into()),
+            while let Some(message) = receiver.recv().await {
+                let (stream, chunk) = match message {
+                    Outgoing::Started => continue,
+                    Outgoing::Stdout(chunk) => (&stdout, chunk),
+                    Outgoing::Stderr(chunk) => (&stderr, chunk),
+                    Outgoing::Result(result) if sends_status => (&error, result.to_string().into()),
                     Outgoing::Result(result) if result["status"] == "Success" => continue,
                     Outgoing::Result(result) => {
                         (&error, result["message"].as_str().unwrap_or_default().to_owned().into())
@@ -197,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn stdin_stream_stays_open_while_client_sends() {
         let (frames, mut written) = mpsc::channel(MESSAGES_MAX);
-        let (typed, contents) = mpsc::channel(1);
+        let (stdin_sender, contents) = mpsc::channel(1);
         let (_, reset) = tokio::sync::oneshot::channel();
         let stdin = spdy::Stream {
             headers: Vec::new(),
@@ -205,12 +204,13 @@ mod tests {
             sender: spdy::Sender { id: 3, frames },
             reset,
         };
-        let mut remote = Streams { stdin: Some(stdin), ..Streams::default() }.join(PROTOCOLS[0]);
-        typed.send("one".into()).await.unwrap();
-        assert_eq!(remote.incoming.recv().await, Some(Incoming::Input("one".into())));
+        let mut remote =
+            Streams { stdin: Some(stdin), ..Streams::default() }.into_remote(PROTOCOLS[0]);
+        stdin_sender.send("one".into()).await.unwrap();
+        assert_eq!(remote.incoming.recv().await, Some(Incoming::Stdin("one".into())));
         assert!(written.try_recv().is_err(), "the server sent a frame on the stdin stream");
-        drop(typed);
-        assert_eq!(remote.incoming.recv().await, Some(Incoming::EndOfInput));
+        drop(stdin_sender);
+        assert_eq!(remote.incoming.recv().await, Some(Incoming::StdinClosed));
         assert!(matches!(written.recv().await, Some(spdy::Frame::Data { id: 3, fin: true, .. })));
     }
 }

@@ -34,26 +34,48 @@ const LINGER: Duration = Duration::from_secs(10);
 /// The header that negotiates the SPDY subprotocol.
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
+/// Why a request cannot be upgraded to a session. The text is sent to the client.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum UpgradeError {
+    #[error("Upgrade request required")]
+    NotAnUpgrade,
+    #[error(
+        "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, server \
+         accepts {accepted}"
+    )]
+    NoCommonSpdyProtocol { offered: Vec<String>, accepted: String },
+    #[error("unable to upgrade: no common protocol of {offered:?}")]
+    NoCommonWebSocketProtocol { offered: Vec<String> },
+    #[error("query parameter \"port\" is required")]
+    MissingPort,
+    #[error("port {0:?} must be > 0")]
+    ZeroPort(String),
+    #[error("unable to parse {0:?} as a port")]
+    InvalidPort(String),
+    #[error("at most {max} ports can be forwarded at once")]
+    TooManyPorts { max: usize },
+}
+
 /// A message from the client.
 #[derive(Debug, PartialEq, Eq)]
 enum Incoming {
     /// Data for stdin.
-    Input(Bytes),
+    Stdin(Bytes),
     /// The client closed stdin.
-    EndOfInput,
+    StdinClosed,
     /// Terminal resize: columns, rows.
-    Size(u16, u16),
+    Resize(u16, u16),
 }
 
 /// A message to the client.
 #[derive(Debug)]
 enum Outgoing {
     /// The session has started.
-    Begun,
+    Started,
     /// Standard output, or the terminal.
-    Output(Bytes),
+    Stdout(Bytes),
     /// Standard error.
-    Errors(Bytes),
+    Stderr(Bytes),
     /// The final Status.
     Result(Value),
 }
@@ -75,47 +97,48 @@ pub struct StreamOptions {
 }
 
 impl StreamOptions {
-    pub(super) fn of(query: &Query) -> Self {
-        let tty = query.is(&["tty"]);
+    pub(super) fn from_query(query: &Query) -> Self {
+        let tty = query.is_true(&["tty"]);
         Self {
-            stdin: query.is(&["input", "stdin"]),
-            stdout: query.is(&["output", "stdout"]),
-            stderr: query.is(&["error", "stderr"]) && !tty,
+            stdin: query.is_true(&["input", "stdin"]),
+            stdout: query.is_true(&["output", "stdout"]),
+            stderr: query.is_true(&["error", "stderr"]) && !tty,
             tty,
         }
     }
 }
 
 /// Starts the session after the connection is upgraded.
-pub type Begin = Box<dyn FnOnce() -> BoxFuture<'static, Result<ExecSession, RuntimeError>> + Send>;
+pub type StartSession =
+    Box<dyn FnOnce() -> BoxFuture<'static, Result<ExecSession, RuntimeError>> + Send>;
 
 /// Upgrades the connection and runs a session on it.
-pub fn answer(
-    wanted: StreamOptions,
+pub fn serve(
+    options: StreamOptions,
     mut request: Request<RequestBody>,
-    begin: Begin,
+    start: StartSession,
 ) -> Response<Body> {
     let transport = match command::Transport::choose(request.headers()) {
         Ok(transport) => transport,
-        Err(refusal) => return text(StatusCode::BAD_REQUEST, refusal),
+        Err(error) => return text(StatusCode::BAD_REQUEST, error.to_string()),
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    let response = switch(request.headers(), transport.name());
+    let response = switching_protocols(request.headers(), transport.name());
     tokio::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
             Err(error) => return tracing::debug!(%error, "cannot establish a session"),
         };
-        let Some(remote) = transport.connect(upgraded, wanted).await else { return };
-        let begun = begin().await;
-        // Send `Begun` only after starting the session, because kubectl logs errors for data that
+        let Some(remote) = transport.connect(upgraded, options).await else { return };
+        let started = start().await;
+        // Send `Started` only after starting the session, because kubectl logs errors for data that
         // arrives before it has created its streams. A send error means that the client has
         // disconnected.
-        let _ = remote.outgoing.send(Outgoing::Begun).await;
-        match begun {
+        let _ = remote.outgoing.send(Outgoing::Started).await;
+        match started {
             Ok(session) => run(remote, session).await,
             Err(error) => {
-                let _ = remote.outgoing.send(Outgoing::Result(failure(&error))).await;
+                let _ = remote.outgoing.send(Outgoing::Result(failure_status(&error))).await;
             }
         }
     });
@@ -139,7 +162,7 @@ async fn queue<T>(contents: &[u8], to: &mpsc::Sender<T>, message: fn(Bytes) -> T
 /// The protocols that a client offers in a header.
 fn offered(headers: &HeaderMap, name: impl header::AsHeaderName) -> Vec<String> {
     let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
-    values.flat_map(|list| list.split(',').map(|one| one.trim().to_owned())).collect()
+    values.flat_map(|list| list.split(',').map(|offer| offer.trim().to_owned())).collect()
 }
 
 fn upgrades_to(headers: &HeaderMap, protocol: &str) -> bool {
@@ -150,7 +173,7 @@ fn upgrades_to(headers: &HeaderMap, protocol: &str) -> bool {
 }
 
 /// Builds the 101 Switching Protocols response.
-fn switch(headers: &HeaderMap, protocol: &str) -> Response<Body> {
+fn switching_protocols(headers: &HeaderMap, protocol: &str) -> Response<Body> {
     let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed_unsync());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     let mut values = vec![(header::CONNECTION, "Upgrade".to_owned())];
@@ -173,7 +196,7 @@ fn switch(headers: &HeaderMap, protocol: &str) -> Response<Body> {
 }
 
 /// The result as a Status.
-fn result(exit: Result<i32, RuntimeError>) -> Value {
+fn exit_status(exit: Result<i32, RuntimeError>) -> Value {
     match exit {
         Ok(0) => json!({ "metadata": {}, "status": "Success" }),
         Ok(code) => json!({
@@ -183,11 +206,11 @@ fn result(exit: Result<i32, RuntimeError>) -> Value {
             "reason": "NonZeroExitCode",
             "details": { "causes": [{ "reason": "ExitCode", "message": code.to_string() }] },
         }),
-        Err(error) => failure(&error),
+        Err(error) => failure_status(&error),
     }
 }
 
-fn failure(error: &RuntimeError) -> Value {
+fn failure_status(error: &RuntimeError) -> Value {
     let message = match error {
         RuntimeError::Failed { message, .. } => message.clone(),
         other => other.to_string(),
@@ -212,22 +235,22 @@ async fn run(remote: Remote, session: ExecSession) {
     let input = async {
         while let Some(received) = incoming.recv().await {
             match received {
-                Incoming::Input(chunk) => {
+                Incoming::Stdin(chunk) => {
                     if let Some(sender) = &stdin
                         && sender.send(chunk).await.is_err()
                     {
                         stdin = None;
                     }
                 }
-                Incoming::EndOfInput => {
+                Incoming::StdinClosed => {
                     stdin = None;
                     if ends_on_stdin_close {
                         // The client may have disconnected.
-                        let _ = outgoing.send(Outgoing::Result(result(Ok(0)))).await;
+                        let _ = outgoing.send(Outgoing::Result(exit_status(Ok(0)))).await;
                         return;
                     }
                 }
-                Incoming::Size(columns, rows) => {
+                Incoming::Resize(columns, rows) => {
                     if let Some(resize) = &resize {
                         // The session may have ended.
                         let _ = resize.send((columns, rows)).await;
@@ -241,8 +264,8 @@ async fn run(remote: Remote, session: ExecSession) {
         let mut err_open = true;
         while out_open || err_open {
             let message = tokio::select! {
-                chunk = stdout.recv(), if out_open => chunk.map(Outgoing::Output).ok_or(&mut out_open),
-                chunk = stderr.recv(), if err_open => chunk.map(Outgoing::Errors).ok_or(&mut err_open),
+                chunk = stdout.recv(), if out_open => chunk.map(Outgoing::Stdout).ok_or(&mut out_open),
+                chunk = stderr.recv(), if err_open => chunk.map(Outgoing::Stderr).ok_or(&mut err_open),
             };
             match message {
                 Ok(message) => {
@@ -257,7 +280,7 @@ async fn run(remote: Remote, session: ExecSession) {
             Err(RuntimeError::NotFound("the command's exit status".to_owned()))
         });
         // The client may have disconnected.
-        let _ = outgoing.send(Outgoing::Result(result(exit))).await;
+        let _ = outgoing.send(Outgoing::Result(exit_status(exit))).await;
     };
     // A client that closes stdin still reads output: `input` completes only on disconnect, or with
     // `ends_on_stdin_close`.
@@ -274,8 +297,8 @@ mod tests {
 
     #[test]
     fn exit_code_is_reported_as_status_cause() {
-        assert_eq!(result(Ok(0))["status"], "Success");
-        let failed = result(Ok(3));
+        assert_eq!(exit_status(Ok(0))["status"], "Success");
+        let failed = exit_status(Ok(3));
         assert_eq!(failed["details"]["causes"][0]["message"], "3");
         assert_eq!(failed["reason"], "NonZeroExitCode");
     }
@@ -284,7 +307,7 @@ mod tests {
     async fn session_relays_input_and_output_then_sends_result() {
         let (client, incoming) = mpsc::channel(4);
         let (outgoing, mut receiver) = mpsc::channel(4);
-        let (stdin, mut typed) = mpsc::channel(4);
+        let (stdin, mut stdin_sender) = mpsc::channel(4);
         let (output, stdout) = mpsc::channel(4);
         let (_, stderr) = mpsc::channel(1);
         let (ended, exit) = tokio::sync::oneshot::channel();
@@ -297,14 +320,14 @@ mod tests {
             ends_on_stdin_close: false,
         };
         let session = tokio::spawn(run(Remote { incoming, outgoing }, session));
-        client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
-        client.send(Incoming::EndOfInput).await.unwrap();
-        assert_eq!(typed.recv().await.unwrap(), "hello");
-        assert_eq!(typed.recv().await, None);
+        client.send(Incoming::Stdin(Bytes::from_static(b"hello"))).await.unwrap();
+        client.send(Incoming::StdinClosed).await.unwrap();
+        assert_eq!(stdin_sender.recv().await.unwrap(), "hello");
+        assert_eq!(stdin_sender.recv().await, None);
         output.send(Bytes::from_static(b"out")).await.unwrap();
         drop(output);
         ended.send(Ok(0)).unwrap();
-        assert!(matches!(receiver.recv().await, Some(Outgoing::Output(chunk)) if chunk == "out"));
+        assert!(matches!(receiver.recv().await, Some(Outgoing::Stdout(chunk)) if chunk == "out"));
         assert!(matches!(
             receiver.recv().await,
             Some(Outgoing::Result(status)) if status["status"] == "Success",
@@ -316,7 +339,7 @@ mod tests {
     async fn closing_stdin_detaches_from_running_container() {
         let (client, incoming) = mpsc::channel(4);
         let (outgoing, mut receiver) = mpsc::channel(4);
-        let (stdin, mut typed) = mpsc::channel(4);
+        let (stdin, mut stdin_sender) = mpsc::channel(4);
         let (_output, stdout) = mpsc::channel(1);
         let (_errors, stderr) = mpsc::channel(1);
         let (_ended, exit) = tokio::sync::oneshot::channel();
@@ -328,10 +351,10 @@ mod tests {
             exit,
             ends_on_stdin_close: true,
         };
-        client.send(Incoming::Input(Bytes::from_static(b"hello"))).await.unwrap();
-        client.send(Incoming::EndOfInput).await.unwrap();
+        client.send(Incoming::Stdin(Bytes::from_static(b"hello"))).await.unwrap();
+        client.send(Incoming::StdinClosed).await.unwrap();
         run(Remote { incoming, outgoing }, session).await;
-        assert_eq!(typed.recv().await.unwrap(), "hello");
+        assert_eq!(stdin_sender.recv().await.unwrap(), "hello");
         assert!(matches!(
             receiver.recv().await,
             Some(Outgoing::Result(status)) if status["status"] == "Success",

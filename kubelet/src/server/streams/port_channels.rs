@@ -7,30 +7,32 @@ use tokio::{sync::mpsc, task::JoinSet};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::{
-    Connection, MESSAGES_MAX,
+    Connection, MESSAGES_MAX, UpgradeError,
     port_forward::{Output, Target},
     queue,
-    websocket::{Protocol, closing, socket_of},
+    websocket::{Protocol, accept_socket, close_frame},
 };
 
 /// Maximum ports per connection, since a channel number is one byte.
 const PORTS_MAX: usize = 127;
 
-/// Parses the `port` parameters, each a comma-separated list. The error is a message for the
-/// client.
-pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
+/// Parses the `port` parameters, each a comma-separated list.
+pub(super) fn parse_ports(parameters: &[String]) -> Result<Vec<u16>, UpgradeError> {
     if parameters.is_empty() {
-        return Err("query parameter \"port\" is required".to_owned());
+        return Err(UpgradeError::MissingPort);
     }
-    let read = |text: &str| match text.parse() {
-        Ok(0) => Err(format!("port {text:?} must be > 0")),
+    let parse_port = |text: &str| match text.parse() {
+        Ok(0) => Err(UpgradeError::ZeroPort(text.to_owned())),
         Ok(port) => Ok(port),
-        Err(_) => Err(format!("unable to parse {text:?} as a port")),
+        Err(_) => Err(UpgradeError::InvalidPort(text.to_owned())),
     };
-    let ports: Vec<u16> =
-        parameters.iter().flat_map(|list| list.split(',')).map(read).collect::<Result<_, _>>()?;
+    let ports: Vec<u16> = parameters
+        .iter()
+        .flat_map(|list| list.split(','))
+        .map(parse_port)
+        .collect::<Result<_, _>>()?;
     if ports.len() > PORTS_MAX {
-        Err(format!("at most {PORTS_MAX} ports can be forwarded at once"))
+        Err(UpgradeError::TooManyPorts { max: PORTS_MAX })
     } else {
         Ok(ports)
     }
@@ -38,8 +40,8 @@ pub fn ports(parameters: &[String]) -> Result<Vec<u16>, String> {
 
 /// Forwards ports until the pod has closed them all or the client disconnects.
 pub async fn forward(target: Target, connection: Connection, protocol: Protocol, ports: Vec<u16>) {
-    let (mut sink, mut source) = socket_of(connection).await.split();
-    let (sender, mut to_say) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
+    let (mut sink, mut source) = accept_socket(connection).await.split();
+    let (sender, mut outgoing_messages) = mpsc::channel::<(u8, Bytes)>(MESSAGES_MAX);
     let (inputs, contents): (Vec<_>, Vec<_>) =
         ports.iter().map(|_| mpsc::channel::<Bytes>(MESSAGES_MAX)).unzip();
     let incoming = async {
@@ -48,7 +50,7 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
                 break;
             }
             let Some((channel, chunk)) =
-                protocol.read(message).filter(|(channel, _)| channel % 2 == 0)
+                protocol.decode(message).filter(|(channel, _)| channel % 2 == 0)
             else {
                 continue;
             };
@@ -59,27 +61,27 @@ pub async fn forward(target: Target, connection: Connection, protocol: Protocol,
         }
     };
     let outgoing = async {
-        while let Some((channel, chunk)) = to_say.recv().await {
-            if sink.send(protocol.message(channel, &chunk)).await.is_err() {
+        while let Some((channel, chunk)) = outgoing_messages.recv().await {
+            if sink.send(protocol.encode(channel, &chunk)).await.is_err() {
                 return;
             }
         }
         // The client may have disconnected.
-        let _ = sink.send(closing()).await;
+        let _ = sink.send(close_frame()).await;
     };
-    let mut joined = JoinSet::new();
+    let mut tasks = JoinSet::new();
     for ((channel, port), contents) in (0..=u8::MAX).step_by(2).zip(ports).zip(contents) {
-        joined.spawn(join(target.clone(), channel, port, contents, sender.clone()));
+        tasks.spawn(forward_channel(target.clone(), channel, port, contents, sender.clone()));
     }
     drop(sender);
-    // Returning drops `joined`, which aborts the remaining forwards.
+    // Returning drops `tasks`, which aborts the remaining forwards.
     tokio::select! {
         () = incoming => {}
         () = outgoing => {}
     }
 }
 
-async fn join(
+async fn forward_channel(
     target: Target,
     channel: u8,
     port: u16,
@@ -90,9 +92,10 @@ async fn join(
         // The client may have disconnected, so send errors are ignored here and below.
         let _ = sender.send((channel, Bytes::copy_from_slice(&port.to_le_bytes()))).await;
     }
-    if let Err(words) =
-        target.join(&port.to_string(), contents, Output::Channel(channel, sender.clone())).await
+    if let Err(error) = target
+        .forward_port(&port.to_string(), contents, Output::Channel(channel, sender.clone()))
+        .await
     {
-        let _ = sender.send((channel + 1, Bytes::from(words))).await;
+        let _ = sender.send((channel + 1, Bytes::from(format!("{error:#}")))).await;
     }
 }

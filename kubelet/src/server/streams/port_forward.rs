@@ -7,6 +7,7 @@
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
+use anyhow::anyhow;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper::body::Incoming as RequestBody;
@@ -16,7 +17,9 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-use super::{CHUNK_BYTES, STREAM_PROTOCOL, port_channels, spdy, switch, websocket};
+use super::{
+    CHUNK_BYTES, STREAM_PROTOCOL, UpgradeError, port_channels, spdy, switching_protocols, websocket,
+};
 use crate::{
     runtime::{PortStream, RuntimeService},
     server::{Body, Query, text},
@@ -53,28 +56,26 @@ enum Transport {
 }
 
 impl Transport {
-    /// Negotiates the transport from the request. The error is a message for the client.
-    fn choose(headers: &HeaderMap, query: &Query) -> Result<Self, String> {
+    /// Negotiates the transport from the request.
+    fn choose(headers: &HeaderMap, query: &Query) -> Result<Self, UpgradeError> {
         if websocket::key(headers).is_some() {
             let offered = super::offered(headers, header::SEC_WEBSOCKET_PROTOCOL);
-            if offered.iter().any(|one| one == TUNNELED) {
+            if offered.iter().any(|offer| offer == TUNNELED) {
                 return Ok(Self::Tunnel);
             }
             return Ok(Self::Channels(
-                websocket::Protocol::of_ports(&offered)?,
-                port_channels::ports(&query.all("port"))?,
+                websocket::Protocol::for_port_forward(&offered)?,
+                port_channels::parse_ports(&query.all("port"))?,
             ));
         }
         if !super::upgrades_to(headers, "SPDY/3.1") {
-            return Err("Upgrade request required".to_owned());
+            return Err(UpgradeError::NotAnUpgrade);
         }
         let offered = super::offered(headers, header::HeaderName::from_static(STREAM_PROTOCOL));
-        let common = offered.iter().any(|one| one == PROTOCOL);
-        common.then_some(Self::Spdy).ok_or_else(|| {
-            format!(
-                "unable to upgrade: unable to negotiate protocol: client supports {offered:?}, \
-                 server accepts [{PROTOCOL}]"
-            )
+        let common = offered.iter().any(|offer| offer == PROTOCOL);
+        common.then_some(Self::Spdy).ok_or_else(|| UpgradeError::NoCommonSpdyProtocol {
+            offered,
+            accepted: format!("[{PROTOCOL}]"),
         })
     }
 
@@ -88,13 +89,13 @@ impl Transport {
 }
 
 /// Upgrades the connection and forwards ports over it.
-pub fn answer(target: Target, query: &Query, mut request: Request<RequestBody>) -> Response<Body> {
+pub fn serve(target: Target, query: &Query, mut request: Request<RequestBody>) -> Response<Body> {
     let transport = match Transport::choose(request.headers(), query) {
         Ok(transport) => transport,
-        Err(refusal) => return text(StatusCode::BAD_REQUEST, refusal),
+        Err(error) => return text(StatusCode::BAD_REQUEST, error.to_string()),
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    let response = switch(request.headers(), transport.name());
+    let response = switching_protocols(request.headers(), transport.name());
     tokio::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
@@ -117,10 +118,10 @@ pub fn answer(target: Target, query: &Query, mut request: Request<RequestBody>) 
 async fn forward(target: Target, mut streams: mpsc::Receiver<spdy::Stream>) {
     let mut pending: HashMap<String, spdy::Stream> = HashMap::new();
     while let Some(stream) = streams.recv().await {
-        let request = stream.header("requestid").to_owned();
-        let Some(other) = pending.remove(&request) else {
+        let request_id = stream.header("requestid").to_owned();
+        let Some(other) = pending.remove(&request_id) else {
             if pending.len() < PENDING_MAX {
-                pending.insert(request, stream);
+                pending.insert(request_id, stream);
             }
             continue;
         };
@@ -130,10 +131,10 @@ async fn forward(target: Target, mut streams: mpsc::Receiver<spdy::Stream>) {
         tokio::spawn(async move {
             let port = data.header("port").to_owned();
             let spdy::Stream { contents, sender, reset, .. } = data;
-            let joined = target.join(&port, contents, Output::Stream(sender));
-            if let Some(Err(words)) = unless_reset(joined, reset).await {
+            let forwarding = target.forward_port(&port, contents, Output::Stream(sender));
+            if let Some(Err(cause)) = unless_reset(forwarding, reset).await {
                 // The client may have disconnected.
-                error.sender.send(Bytes::from(words)).await;
+                error.sender.send(Bytes::from(format!("{cause:#}"))).await;
             }
         });
     }
@@ -142,7 +143,7 @@ async fn forward(target: Target, mut streams: mpsc::Receiver<spdy::Stream>) {
 /// Awaits `work`, or returns `None` if the client resets the stream first.
 async fn unless_reset<T>(work: impl Future<Output = T>, reset: oneshot::Receiver<()>) -> Option<T> {
     tokio::select! {
-        done = work => Some(done),
+        output = work => Some(output),
         Ok(()) = reset => None,
     }
 }
@@ -160,31 +161,30 @@ impl Output {
     async fn send(&self, chunk: Bytes) -> bool {
         match self {
             Self::Stream(sender) => sender.send(chunk).await,
-            Self::Channel(number, sender) => sender.send((*number, chunk)).await.is_ok(),
+            Self::Channel(channel, sender) => sender.send((*channel, chunk)).await.is_ok(),
         }
     }
 }
 
 impl Target {
-    /// Connects to a port of the pod and relays data in both directions. The error is a message for
-    /// the client.
-    pub(super) async fn join(
+    /// Connects to a port of the pod and relays data in both directions.
+    pub(super) async fn forward_port(
         &self,
         port: &str,
         contents: mpsc::Receiver<Bytes>,
         output: Output,
-    ) -> Result<(), String> {
-        let refused = |reason: String| {
-            format!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid)
+    ) -> anyhow::Result<()> {
+        let forward_error = |reason: String| {
+            anyhow!("error forwarding port {port} to pod {}, uid {}: {reason}", self.pod, self.uid)
         };
-        let number: u16 =
-            port.parse().map_err(|_| refused(format!("{port:?} is not a valid port")))?;
+        let port_number: u16 =
+            port.parse().map_err(|_| forward_error(format!("{port:?} is not a valid port")))?;
         let connection = self
             .runtime
-            .connect(&self.sandbox, number)
+            .connect(&self.sandbox, port_number)
             .await
-            .map_err(|error| refused(error.to_string()))?;
-        copy(connection, contents, output).await.map_err(refused)
+            .map_err(|error| forward_error(error.to_string()))?;
+        copy(connection, contents, output).await.map_err(|error| forward_error(error.to_string()))
     }
 }
 
@@ -195,32 +195,32 @@ async fn copy(
     connection: impl PortStream,
     mut contents: mpsc::Receiver<Bytes>,
     output: Output,
-) -> Result<(), String> {
-    let (mut from, mut to) = tokio::io::split(connection);
-    let inward = async {
+) -> io::Result<()> {
+    let (mut reader, mut writer) = tokio::io::split(connection);
+    let to_pod = async {
         while let Some(chunk) = contents.recv().await {
-            if to.write_all(&chunk).await.is_err() {
+            if writer.write_all(&chunk).await.is_err() {
                 break;
             }
         }
         // The pod may have closed the connection already.
-        let _ = to.shutdown().await;
+        let _ = writer.shutdown().await;
         tokio::time::sleep(HALF_CLOSE_TIMEOUT).await;
     };
-    let outward = async {
+    let from_pod = async {
         let mut buffer = BytesMut::new();
         loop {
             buffer.reserve(CHUNK_BYTES);
-            match from.read_buf(&mut buffer).await {
+            match reader.read_buf(&mut buffer).await {
                 Ok(1..) if output.send(buffer.split().freeze()).await => {}
-                Err(error) if error.kind() == io::ErrorKind::Other => break Err(error.to_string()),
+                Err(error) if error.kind() == io::ErrorKind::Other => break Err(error),
                 _ => break Ok(()),
             }
         }
     };
     tokio::select! {
-        () = inward => Ok(()),
-        result = outward => result,
+        () = to_pod => Ok(()),
+        result = from_pod => result,
     }
 }
 
@@ -241,11 +241,11 @@ mod tests {
         let (mut pod, _) = pod.accept().await.unwrap();
         let (frames, mut written) = mpsc::channel(1);
         let (_typed, contents) = mpsc::channel(1);
-        let (until_reset, reset) = oneshot::channel();
+        let (reset_sender, reset) = oneshot::channel();
         let copied = copy(connection, contents, Output::Stream(spdy::Sender { id: 1, frames }));
         let client = async {
             written.recv().await.unwrap();
-            until_reset.send(()).unwrap();
+            reset_sender.send(()).unwrap();
             while written.recv().await.is_some() {}
         };
         // An endless download.
@@ -266,7 +266,7 @@ mod tests {
         let (_, contents) = mpsc::channel(1);
         let copied = copy(connection, contents, Output::Stream(spdy::Sender { id: 1, frames }));
         let client = async { while written.recv().await.is_some() {} };
-        let answer = async {
+        let serve = async {
             assert!(pod.read_u8().await.is_err(), "the pod receives EOF");
             let mut seconds = 0;
             while pod.write_all(b"more").await.is_ok()
@@ -277,7 +277,7 @@ mod tests {
             }
             seconds
         };
-        let (_, _, seconds) = tokio::join!(copied, client, answer);
+        let (_, _, seconds) = tokio::join!(copied, client, serve);
         assert!(
             (HALF_CLOSE_TIMEOUT.as_secs()..2 * HALF_CLOSE_TIMEOUT.as_secs()).contains(&seconds),
             "{seconds}"
@@ -303,7 +303,7 @@ mod tests {
         );
         assert_eq!(channels.name(), "v4.channel.k8s.io");
         assert_eq!(
-            Transport::choose(&headers, &query(&[])).unwrap_err(),
+            Transport::choose(&headers, &query(&[])).unwrap_err().to_string(),
             "query parameter \"port\" is required"
         );
     }

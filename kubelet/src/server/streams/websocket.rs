@@ -9,7 +9,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, header};
-use serde_json::Value;
+use serde::Deserialize;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::{mpsc, oneshot},
@@ -23,13 +23,16 @@ use tokio_tungstenite::{
     },
 };
 
-use super::{Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, StreamOptions, queue};
+use super::{
+    Connection, Incoming, LINGER, MESSAGES_MAX, Outgoing, Remote, StreamOptions, UpgradeError,
+    queue,
+};
 
-const INPUT: u8 = 0;
-const OUTPUT: u8 = 1;
-const ERRORS: u8 = 2;
-const RESULT: u8 = 3;
-const SIZE: u8 = 4;
+const STDIN: u8 = 0;
+const STDOUT: u8 = 1;
+const STDERR: u8 = 2;
+const STATUS: u8 = 3;
+const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// Buffer size of a tunnel's duplex stream.
 const TUNNEL_BYTES: usize = 64 * 1024;
@@ -43,8 +46,10 @@ pub struct Protocol {
     /// The `Sec-WebSocket-Protocol` value.
     pub name: &'static str,
     /// Uses base64 text messages instead of binary ones.
+    #[deprecated(note = "base64=>is_base64")]
     base64: bool,
     /// Sends the result as a Status instead of plain text.
+    #[deprecated(note = "status=>sends_status")]
     status: bool,
 }
 
@@ -65,26 +70,29 @@ const NONE: Protocol = protocol("", false, false);
 
 impl Protocol {
     /// Selects the most preferred subprotocol that the client offers.
-    pub fn choose(headers: &HeaderMap) -> Result<Self, String> {
+    pub fn choose(headers: &HeaderMap) -> Result<Self, UpgradeError> {
         let offered = super::offered(headers, header::SEC_WEBSOCKET_PROTOCOL);
         if offered.is_empty() {
             return Ok(NONE);
         }
-        let known = PROTOCOLS.into_iter().find(|known| offered.iter().any(|one| one == known.name));
-        known.ok_or_else(|| format!("unable to upgrade: no common protocol of {offered:?}"))
+        let supported = PROTOCOLS
+            .into_iter()
+            .find(|supported| offered.iter().any(|offer| offer == supported.name));
+        supported.ok_or(UpgradeError::NoCommonWebSocketProtocol { offered })
     }
 
     /// Selects a subprotocol for port forwarding, which supports only the two v4 variants.
-    pub fn of_ports(offered: &[String]) -> Result<Self, String> {
+    pub fn for_port_forward(offered: &[String]) -> Result<Self, UpgradeError> {
         let [_, binary, base64, ..] = PROTOCOLS;
-        let known =
-            [binary, base64].into_iter().find(|known| offered.iter().any(|one| one == known.name));
-        let none = || format!("unable to upgrade: no common protocol of {offered:?}");
-        if offered.is_empty() { Ok(NONE) } else { known.ok_or_else(none) }
+        let selected = [binary, base64]
+            .into_iter()
+            .find(|selected| offered.iter().any(|offer| offer == selected.name));
+        let none = || UpgradeError::NoCommonWebSocketProtocol { offered: offered.to_vec() };
+        if offered.is_empty() { Ok(NONE) } else { selected.ok_or_else(none) }
     }
 
     /// Encodes a message for a channel.
-    pub fn message(self, channel: u8, contents: &[u8]) -> Message {
+    pub fn encode(self, channel: u8, contents: &[u8]) -> Message {
         if self.base64 {
             return Message::text(format!(
                 "{}{}",
@@ -98,23 +106,23 @@ impl Protocol {
         Message::Binary(bytes.freeze())
     }
 
-    fn outgoing(self, item: &Outgoing) -> Option<Message> {
+    fn encode_outgoing(self, item: &Outgoing) -> Option<Message> {
         match item {
-            Outgoing::Begun => None,
-            Outgoing::Output(chunk) => Some(self.message(OUTPUT, chunk)),
-            Outgoing::Errors(chunk) => Some(self.message(ERRORS, chunk)),
+            Outgoing::Started => None,
+            Outgoing::Stdout(chunk) => Some(self.encode(STDOUT, chunk)),
+            Outgoing::Stderr(chunk) => Some(self.encode(STDERR, chunk)),
             Outgoing::Result(status) if self.status => {
-                Some(self.message(RESULT, status.to_string().as_bytes()))
+                Some(self.encode(STATUS, status.to_string().as_bytes()))
             }
             Outgoing::Result(status) if status["status"] == "Success" => None,
-            Outgoing::Result(status) => Some(
-                self.message(RESULT, status["message"].as_str().unwrap_or_default().as_bytes()),
-            ),
+            Outgoing::Result(status) => {
+                Some(self.encode(STATUS, status["message"].as_str().unwrap_or_default().as_bytes()))
+            }
         }
     }
 
     /// Decodes a message into its channel and payload.
-    pub fn read(self, message: Message) -> Option<(u8, Bytes)> {
+    pub fn decode(self, message: Message) -> Option<(u8, Bytes)> {
         match message {
             Message::Binary(bytes) if !self.base64 => Some((*bytes.first()?, bytes.slice(1..))),
             Message::Text(text) if self.base64 => {
@@ -128,26 +136,32 @@ impl Protocol {
         }
     }
 
-    fn incoming(self, message: Message) -> Option<Incoming> {
-        let (channel, contents) = self.read(message)?;
-        take(channel, contents)
+    fn decode_incoming(self, message: Message) -> Option<Incoming> {
+        let (channel, contents) = self.decode(message)?;
+        to_incoming(channel, contents)
     }
 }
 
-fn take(channel: u8, contents: Bytes) -> Option<Incoming> {
+fn to_incoming(channel: u8, contents: Bytes) -> Option<Incoming> {
     match channel {
-        INPUT if !contents.is_empty() => Some(Incoming::Input(contents)),
-        SIZE => size(&contents),
-        CLOSE if contents.first() == Some(&INPUT) => Some(Incoming::EndOfInput),
+        STDIN if !contents.is_empty() => Some(Incoming::Stdin(contents)),
+        RESIZE => parse_resize(&contents),
+        CLOSE if contents.first() == Some(&STDIN) => Some(Incoming::StdinClosed),
         _ => None,
     }
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct TerminalSize {
+    width: u16,
+    height: u16,
+}
+
 /// Parses a terminal resize message.
-pub fn size(contents: &[u8]) -> Option<Incoming> {
-    let size: Value = serde_json::from_slice(contents).ok()?;
-    let number = |name: &str| size[name].as_u64().and_then(|value| u16::try_from(value).ok());
-    Some(Incoming::Size(number("Width")?, number("Height")?))
+pub fn parse_resize(contents: &[u8]) -> Option<Incoming> {
+    let TerminalSize { width, height } = serde_json::from_slice(contents).ok()?;
+    Some(Incoming::Resize(width, height))
 }
 
 /// The `Sec-WebSocket-Key`, if the request is a WebSocket upgrade.
@@ -162,30 +176,30 @@ pub fn accept(key: &str) -> String {
 }
 
 /// A close frame with the normal status code. Clients treat any other close as a failure.
-pub fn closing() -> Message {
+pub fn close_frame() -> Message {
     Message::Close(Some(CloseFrame { code: CloseCode::Normal, reason: Default::default() }))
 }
 
 /// Wraps an upgraded connection as a server-side WebSocket.
-pub async fn socket_of<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
-    let most = Some(MESSAGE_BYTES_MAX);
+pub async fn accept_socket<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> WebSocketStream<S> {
+    let max_bytes = Some(MESSAGE_BYTES_MAX);
     let config = WebSocketConfig::default()
-        .max_frame_size(most)
-        .max_message_size(most)
+        .max_frame_size(max_bytes)
+        .max_message_size(max_bytes)
         .max_write_buffer_size(MESSAGE_BYTES_MAX);
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
 
 /// Starts the reader and writer tasks for an exec or attach client.
-pub async fn connect<S>(connection: S, protocol: Protocol, wanted: StreamOptions) -> Remote
+pub async fn connect<S>(connection: S, protocol: Protocol, options: StreamOptions) -> Remote
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let socket = socket_of(connection).await;
+    let socket = accept_socket(connection).await;
     let (mut sink, mut source) = socket.split();
     let (sender, incoming) = mpsc::channel(MESSAGES_MAX);
     let (outgoing, mut receiver) = mpsc::channel::<Outgoing>(MESSAGES_MAX);
-    let (until_drained, drained) = oneshot::channel::<()>();
+    let (drained_sender, drained) = oneshot::channel::<()>();
     tokio::spawn(async move {
         let read = async {
             while let Some(Ok(message)) = source.next().await {
@@ -193,9 +207,9 @@ where
                     return;
                 }
                 // The session may have ended.
-                let _ = match protocol.incoming(message) {
-                    Some(Incoming::Input(contents)) => {
-                        queue(&contents, &sender, Incoming::Input).await
+                let _ = match protocol.decode_incoming(message) {
+                    Some(Incoming::Stdin(contents)) => {
+                        queue(&contents, &sender, Incoming::Stdin).await
                     }
                     Some(other) => sender.send(other).await.is_ok(),
                     None => continue,
@@ -213,22 +227,22 @@ where
         }
     });
     tokio::spawn(async move {
-        let _until_drained = until_drained;
+        let _drained_sender = drained_sender;
         let mut open = true;
-        while let (true, Some(receiver)) = (open, receiver.recv().await) {
-            let message = match receiver {
+        while let (true, Some(item)) = (open, receiver.recv().await) {
+            let message = match item {
                 // An empty message signals that the session has started.
-                Outgoing::Begun => {
-                    Some(protocol.message(if wanted.stdout { OUTPUT } else { RESULT }, b""))
+                Outgoing::Started => {
+                    Some(protocol.encode(if options.stdout { STDOUT } else { STATUS }, b""))
                 }
-                receiver => protocol.outgoing(&receiver),
+                item => protocol.encode_outgoing(&item),
             };
             if let Some(message) = message {
                 open = sink.send(message).await.is_ok();
             }
         }
         // The client may have disconnected.
-        let _ = sink.send(closing()).await;
+        let _ = sink.send(close_frame()).await;
         let _ = sink.close().await;
     });
     Remote { incoming, outgoing }
@@ -236,35 +250,35 @@ where
 
 /// Exposes a WebSocket's binary messages as a byte stream.
 pub async fn tunnel(connection: Connection) -> tokio::io::DuplexStream {
-    let socket = socket_of(connection).await;
+    let socket = accept_socket(connection).await;
     let (mut sink, mut source) = socket.split();
-    let (near, far) = tokio::io::duplex(TUNNEL_BYTES);
-    let (mut from, mut to) = tokio::io::split(far);
+    let (local_io, remote_io) = tokio::io::duplex(TUNNEL_BYTES);
+    let (mut reader, mut writer) = tokio::io::split(remote_io);
     tokio::spawn(async move {
         while let Some(Ok(message)) = source.next().await {
             match message {
-                Message::Binary(bytes) if to.write_all(&bytes).await.is_err() => return,
+                Message::Binary(bytes) if writer.write_all(&bytes).await.is_err() => return,
                 Message::Close(_) => break,
                 _ => {}
             }
         }
         // The reader may have been dropped.
-        let _ = to.shutdown().await;
+        let _ = writer.shutdown().await;
     });
     tokio::spawn(async move {
         let mut buffer = BytesMut::new();
         loop {
             buffer.reserve(TUNNEL_BYTES / 2);
-            match from.read_buf(&mut buffer).await {
+            match reader.read_buf(&mut buffer).await {
                 Ok(1..) if sink.send(Message::Binary(buffer.split().freeze())).await.is_ok() => {}
                 _ => break,
             }
         }
         // The client may have disconnected.
-        let _ = sink.send(closing()).await;
+        let _ = sink.send(close_frame()).await;
         let _ = sink.close().await;
     });
-    near
+    local_io
 }
 
 #[cfg(test)]
@@ -276,27 +290,27 @@ mod tests {
 
     #[tokio::test]
     async fn client_that_keeps_sending_receives_result_and_close() {
-        let (near, far) = tokio::io::duplex(1024);
-        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
-        let remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
+        let (local_io, remote_io) = tokio::io::duplex(1024);
+        let mut client = WebSocketStream::from_raw_socket(remote_io, Role::Client, None).await;
+        let remote = connect(local_io, PROTOCOLS[0], StreamOptions::default()).await;
         remote.outgoing.send(Outgoing::Result(json!({"status": "Success"}))).await.unwrap();
         drop(remote);
         // More than the pipe's buffer holds.
         for _ in 0..64 {
-            client.send(Message::binary(vec![INPUT; 256])).await.unwrap();
+            client.send(Message::binary(vec![STDIN; 256])).await.unwrap();
         }
-        assert_eq!(client.next().await.unwrap().unwrap().into_data()[0], RESULT);
+        assert_eq!(client.next().await.unwrap().unwrap().into_data()[0], STATUS);
         assert!(matches!(client.next().await.unwrap().unwrap(), Message::Close(_)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn unread_stdin_applies_backpressure() {
-        let (near, far) = tokio::io::duplex(64 * 1024);
-        let mut client = WebSocketStream::from_raw_socket(far, Role::Client, None).await;
-        let mut remote = connect(near, PROTOCOLS[0], StreamOptions::default()).await;
+        let (local_io, remote_io) = tokio::io::duplex(64 * 1024);
+        let mut client = WebSocketStream::from_raw_socket(remote_io, Role::Client, None).await;
+        let mut remote = connect(local_io, PROTOCOLS[0], StreamOptions::default()).await;
         let flood = async {
             for _ in 0..4 {
-                client.send(Message::binary(vec![INPUT; 1 + (1 << 20)])).await.unwrap();
+                client.send(Message::binary(vec![STDIN; 1 + (1 << 20)])).await.unwrap();
             }
         };
         assert!(
@@ -305,7 +319,7 @@ mod tests {
         );
         let mut count = 0;
         while count < 1 << 20 {
-            let Some(Incoming::Input(chunk)) = remote.incoming.recv().await else {
+            let Some(Incoming::Stdin(chunk)) = remote.incoming.recv().await else {
                 panic!("input is lost")
             };
             count += chunk.len();
@@ -313,7 +327,7 @@ mod tests {
         assert_eq!(count, 1 << 20);
     }
 
-    fn chosen(offer: &str) -> Result<&'static str, String> {
+    fn chosen(offer: &str) -> Result<&'static str, UpgradeError> {
         let mut headers = HeaderMap::new();
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, offer.parse().unwrap());
         Protocol::choose(&headers).map(|protocol| protocol.name)
@@ -332,21 +346,27 @@ mod tests {
         let success = Outgoing::Result(json!({"status": "Success"}));
         let failed = Outgoing::Result(json!({"status": "Failure", "message": "no"}));
         let [v5, _, _, old, old_base64] = PROTOCOLS;
-        assert_eq!(v5.outgoing(&success).unwrap().into_data()[0], RESULT);
+        assert_eq!(v5.encode_outgoing(&success).unwrap().into_data()[0], STATUS);
         assert!(
-            old.outgoing(&success).is_none(),
+            old.encode_outgoing(&success).is_none(),
             "pre-v4 clients treat any result message as a failure"
         );
-        assert_eq!(old.outgoing(&failed).unwrap().into_data(), "\u{3}no");
+        assert_eq!(old.encode_outgoing(&failed).unwrap().into_data(), "\u{3}no");
         assert_eq!(
-            old_base64.outgoing(&Outgoing::Output("hi".into())).unwrap(),
+            old_base64.encode_outgoing(&Outgoing::Stdout("hi".into())).unwrap(),
             Message::text("1aGk=")
         );
-        assert_eq!(old_base64.incoming(Message::text("0aGk=")), Some(Incoming::Input("hi".into())));
+        assert_eq!(
+            old_base64.decode_incoming(Message::text("0aGk=")),
+            Some(Incoming::Stdin("hi".into()))
+        );
         let size = Message::binary(b"\x04{\"Width\":80,\"Height\":24}".to_vec());
-        assert_eq!(v5.incoming(size), Some(Incoming::Size(80, 24)));
-        assert_eq!(v5.incoming(Message::binary(b"\xff\x00".to_vec())), Some(Incoming::EndOfInput));
-        assert_eq!(v5.incoming(Message::binary(Vec::new())), None);
+        assert_eq!(v5.decode_incoming(size), Some(Incoming::Resize(80, 24)));
+        assert_eq!(
+            v5.decode_incoming(Message::binary(b"\xff\x00".to_vec())),
+            Some(Incoming::StdinClosed)
+        );
+        assert_eq!(v5.decode_incoming(Message::binary(Vec::new())), None);
     }
 
     #[tokio::test]
@@ -362,7 +382,8 @@ mod tests {
             let last = vec![0x80, 0x80 | more, 0, 0, 0, 0];
             let data: Vec<u8> =
                 [head, vec![0; MESSAGE_BYTES_MAX], last, vec![0; usize::from(more)]].concat();
-            let mut socket = socket_of(tokio::io::join(data.as_slice(), tokio::io::sink())).await;
+            let mut socket =
+                accept_socket(tokio::io::join(data.as_slice(), tokio::io::sink())).await;
             assert_eq!(socket.next().await.unwrap().ok().map(|message| message.len()), taken);
         }
     }

@@ -119,10 +119,10 @@ mod tests {
 
     #[tokio::test]
     async fn data_flows_in_both_directions_until_client_is_dropped() {
-        let (near, far) = tokio::io::duplex(4096);
-        let mut accepted = serve(far);
+        let (local_io, remote_io) = tokio::io::duplex(4096);
+        let mut accepted = serve(remote_io);
         let (client, mut streams) =
-            Client::open(near, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();
+            Client::open(local_io, vec![vec![("streamtype".into(), "data".into())]]).await.unwrap();
         let mut stream = streams.remove(0);
         let mut served = accepted.recv().await.unwrap();
         assert_eq!(served.header("streamtype"), "data");

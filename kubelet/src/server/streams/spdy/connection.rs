@@ -37,8 +37,8 @@ pub struct Stream {
 impl Stream {
     /// Looks up a header case-insensitively; empty if absent.
     pub fn header(&self, name: &str) -> &str {
-        let found = self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
-        found.map_or("", |(_, value)| value.as_str())
+        let header = self.headers.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+        header.map_or("", |(_, value)| value.as_str())
     }
 }
 
@@ -98,9 +98,9 @@ where
             let _ = writing.await;
             tokio::time::sleep(LINGER).await;
         };
-        let mut thrown_away = tokio::io::sink();
+        let mut discard = tokio::io::sink();
         tokio::select! {
-            _ = tokio::io::copy(&mut reader, &mut thrown_away) => {}
+            _ = tokio::io::copy(&mut reader, &mut discard) => {}
             () = linger => {}
         }
     });
@@ -124,7 +124,7 @@ async fn read(
     frames: mpsc::Sender<Frame>,
     opened: mpsc::Sender<Stream>,
 ) -> io::Result<()> {
-    let gone = || io::Error::from(io::ErrorKind::BrokenPipe);
+    let broken_pipe = || io::Error::from(io::ErrorKind::BrokenPipe);
     let mut buffer = BytesMut::new();
     let mut headers = Reader::new();
     let mut replies = Writer::default();
@@ -146,7 +146,7 @@ async fn read(
                     frames
                         .send(Frame::Reset { id, status: REFUSED_STREAM })
                         .await
-                        .map_err(|_| gone())?;
+                        .map_err(|_| broken_pipe())?;
                     continue;
                 }
                 let (sender, contents) = mpsc::channel(CHUNKS_MAX);
@@ -154,15 +154,15 @@ async fn read(
                     streams.insert(id, sender);
                 }
                 let block = replies.write(&Headers::new());
-                frames.send(Frame::SynReply { id, block }).await.map_err(|_| gone())?;
+                frames.send(Frame::SynReply { id, block }).await.map_err(|_| broken_pipe())?;
                 let sender = Sender { id, frames: frames.clone() };
-                let (until_reset, reset) = oneshot::channel();
-                resets.retain(|_, served| !served.is_closed());
-                resets.insert(id, until_reset);
+                let (reset_sender, reset) = oneshot::channel();
+                resets.retain(|_, reset_notifier| !reset_notifier.is_closed());
+                resets.insert(id, reset_sender);
                 opened
                     .send(Stream { headers, contents, sender, reset })
                     .await
-                    .map_err(|_| gone())?;
+                    .map_err(|_| broken_pipe())?;
             }
             Frame::Data { id, fin, contents } => {
                 if let Some(stream) = streams.get(&id)
@@ -177,9 +177,9 @@ async fn read(
             Frame::Reset { id, .. } => {
                 streams.remove(&id);
                 // The stream's handler may have finished.
-                let _ = resets.remove(&id).map(|served| served.send(()));
+                let _ = resets.remove(&id).map(|reset_notifier| reset_notifier.send(()));
             }
-            Frame::Ping(id) => frames.send(Frame::Ping(id)).await.map_err(|_| gone())?,
+            Frame::Ping(id) => frames.send(Frame::Ping(id)).await.map_err(|_| broken_pipe())?,
             Frame::GoAway => return Ok(()),
             Frame::SynReply { .. } | Frame::Other => {}
         }
@@ -202,54 +202,54 @@ mod tests {
 
     #[tokio::test]
     async fn reset_is_delivered_after_client_half_close() {
-        let (near, mut far) = tokio::io::duplex(4096);
-        let mut streams = serve(near);
+        let (local_io, mut remote_io) = tokio::io::duplex(4096);
+        let mut streams = serve(local_io);
         let mut out = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "data".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
         frame::encode(&Frame::Data { id: 1, fin: true, contents: Bytes::new() }, &mut out);
         frame::encode(&Frame::Reset { id: 1, status: 5 }, &mut out);
-        far.write_all(&out).await.unwrap();
+        remote_io.write_all(&out).await.unwrap();
         assert_eq!(streams.recv().await.unwrap().reset.await, Ok(()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn invalid_frame_ends_session() {
-        let (near, mut far) = tokio::io::duplex(4096);
-        let mut streams = serve(near);
+        let (local_io, mut remote_io) = tokio::io::duplex(4096);
+        let mut streams = serve(local_io);
         let mut out = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdout".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
         out.extend_from_slice(&[0xff; 8]);
-        far.write_all(&out).await.unwrap();
+        remote_io.write_all(&out).await.unwrap();
         let _served = streams.recv().await.unwrap();
         assert!(matches!(tokio::time::timeout(10 * LINGER, streams.recv()).await, Ok(None)));
     }
 
     #[tokio::test]
     async fn client_that_keeps_sending_receives_final_data() {
-        let (near, mut far) = tokio::io::duplex(1024);
-        let mut streams = serve(near);
+        let (local_io, mut remote_io) = tokio::io::duplex(1024);
+        let mut streams = serve(local_io);
         let mut out = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdin".into())]);
         frame::encode(&Frame::SynStream { id: 1, fin: false, block }, &mut out);
-        far.write_all(&out).await.unwrap();
+        remote_io.write_all(&out).await.unwrap();
         let stream = streams.recv().await.unwrap();
         assert!(stream.sender.send(Bytes::from_static(b"last words")).await);
         drop((stream, streams));
         // More than the pipe's buffer holds.
         for _ in 0..64 {
-            far.write_all(&[0; 256]).await.unwrap();
+            remote_io.write_all(&[0; 256]).await.unwrap();
         }
         let mut received = Vec::new();
-        far.read_to_end(&mut received).await.unwrap();
+        remote_io.read_to_end(&mut received).await.unwrap();
         assert!(String::from_utf8_lossy(&received).contains("last words"));
     }
 
     #[tokio::test]
     async fn stream_is_accepted_read_written_and_closed() {
-        let (near, mut far) = tokio::io::duplex(4096);
-        let mut streams = serve(near);
+        let (local_io, mut remote_io) = tokio::io::duplex(4096);
+        let mut streams = serve(local_io);
         let mut out = BytesMut::new();
         let mut buffer = BytesMut::new();
         let block = Writer::default().write(&vec![("StreamType".into(), "stdin".into())]);
@@ -259,19 +259,19 @@ mod tests {
             &mut out,
         );
         frame::encode(&Frame::Ping(9), &mut out);
-        far.write_all(&out).await.unwrap();
+        remote_io.write_all(&out).await.unwrap();
         let mut stream = streams.recv().await.unwrap();
         assert_eq!(stream.header("streamtype"), "stdin");
         assert_eq!(stream.contents.recv().await.unwrap(), "hello");
         assert_eq!(stream.contents.recv().await, None);
-        assert!(matches!(next(&mut far, &mut buffer).await, Frame::SynReply { id: 1, .. }));
-        assert_eq!(next(&mut far, &mut buffer).await, Frame::Ping(9));
+        assert!(matches!(next(&mut remote_io, &mut buffer).await, Frame::SynReply { id: 1, .. }));
+        assert_eq!(next(&mut remote_io, &mut buffer).await, Frame::Ping(9));
         assert!(stream.sender.send(Bytes::from_static(b"back")).await);
         drop(stream);
-        let back = Frame::Data { id: 1, fin: false, contents: Bytes::from_static(b"back") };
-        assert_eq!(next(&mut far, &mut buffer).await, back);
+        let reply_sender = Frame::Data { id: 1, fin: false, contents: Bytes::from_static(b"back") };
+        assert_eq!(next(&mut remote_io, &mut buffer).await, reply_sender);
         assert_eq!(
-            next(&mut far, &mut buffer).await,
+            next(&mut remote_io, &mut buffer).await,
             Frame::Data { id: 1, fin: true, contents: Bytes::new() }
         );
     }

@@ -12,7 +12,7 @@ pub const FRAME_BYTES_MAX: usize = 1 << 20;
 pub const FIN: u8 = 1;
 const CONTROL: u16 = 0x8000;
 const VERSION: u16 = 3;
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 const SYN_STREAM: u16 = 1;
 const SYN_REPLY: u16 = 2;
 const RST_STREAM: u16 = 3;
@@ -59,16 +59,16 @@ pub enum Frame {
 
 /// Takes one whole frame from the front of `buffer`; `None` while it is incomplete.
 pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
-    let Some(head) = buffer.first_chunk::<HEAD_BYTES>() else { return Ok(None) };
-    let [a, b, c, d, flags, l1, l2, l3] = *head;
+    let Some(header) = buffer.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let [a, b, c, d, flags, l1, l2, l3] = *header;
     let length = u32::from_be_bytes([0, l1, l2, l3]) as usize;
     if length > FRAME_BYTES_MAX {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "frame too long"));
     }
-    if buffer.len() < HEAD_BYTES + length {
+    if buffer.len() < HEADER_BYTES + length {
         return Ok(None);
     }
-    buffer.advance(HEAD_BYTES);
+    buffer.advance(HEADER_BYTES);
     let mut body = buffer.split_to(length).freeze();
     let first = u16::from_be_bytes([a, b]);
     if first & CONTROL == 0 {
@@ -78,21 +78,21 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
     if first & !CONTROL != VERSION {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "not SPDY/3"));
     }
-    let short = || io::Error::new(io::ErrorKind::InvalidData, "frame too short");
-    let number = |body: &mut Bytes| body.try_get_u32().map_err(|_| short());
+    let too_short = || io::Error::new(io::ErrorKind::InvalidData, "frame too short");
+    let read_u32 = |body: &mut Bytes| body.try_get_u32().map_err(|_| too_short());
     Ok(Some(match u16::from_be_bytes([c, d]) {
         SYN_STREAM => {
-            let id = number(&mut body)? & 0x7fff_ffff;
+            let id = read_u32(&mut body)? & 0x7fff_ffff;
             // Skip the associated stream ID, priority and slot.
-            number(&mut body)?;
-            body.try_get_u16().map_err(|_| short())?;
+            read_u32(&mut body)?;
+            body.try_get_u16().map_err(|_| too_short())?;
             Frame::SynStream { id, fin: flags & FIN != 0, block: body }
         }
-        SYN_REPLY => Frame::SynReply { id: number(&mut body)? & 0x7fff_ffff, block: body },
+        SYN_REPLY => Frame::SynReply { id: read_u32(&mut body)? & 0x7fff_ffff, block: body },
         RST_STREAM => {
-            Frame::Reset { id: number(&mut body)? & 0x7fff_ffff, status: number(&mut body)? }
+            Frame::Reset { id: read_u32(&mut body)? & 0x7fff_ffff, status: read_u32(&mut body)? }
         }
-        PING => Frame::Ping(number(&mut body)?),
+        PING => Frame::Ping(read_u32(&mut body)?),
         GO_AWAY => Frame::GoAway,
         _ => Frame::Other,
     }))
@@ -102,46 +102,46 @@ pub fn decode(buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
 pub fn encode(frame: &Frame, buffer: &mut BytesMut) {
     match frame {
         Frame::SynStream { id, fin, block } => {
-            control(SYN_STREAM, u8::from(*fin) * FIN, 10 + block.len(), buffer);
+            put_control_header(SYN_STREAM, u8::from(*fin) * FIN, 10 + block.len(), buffer);
             buffer.put_u32(*id);
             buffer.put_u32(0);
             buffer.put_u16(0);
             buffer.put_slice(block);
         }
         Frame::SynReply { id, block } => {
-            control(SYN_REPLY, 0, 4 + block.len(), buffer);
+            put_control_header(SYN_REPLY, 0, 4 + block.len(), buffer);
             buffer.put_u32(*id);
             buffer.put_slice(block);
         }
         Frame::Reset { id, status } => {
-            control(RST_STREAM, 0, 8, buffer);
+            put_control_header(RST_STREAM, 0, 8, buffer);
             buffer.put_u32(*id);
             buffer.put_u32(*status);
         }
         Frame::Ping(id) => {
-            control(PING, 0, 4, buffer);
+            put_control_header(PING, 0, 4, buffer);
             buffer.put_u32(*id);
         }
         Frame::GoAway => {
-            control(GO_AWAY, 0, 8, buffer);
+            put_control_header(GO_AWAY, 0, 8, buffer);
             buffer.put_u64(0);
         }
         Frame::Data { id, fin, contents } => {
             buffer.put_u32(*id);
-            flags_and_length(u8::from(*fin) * FIN, contents.len(), buffer);
+            put_flags_and_length(u8::from(*fin) * FIN, contents.len(), buffer);
             buffer.put_slice(contents);
         }
         Frame::Other => {}
     }
 }
 
-fn control(kind: u16, flags: u8, length: usize, buffer: &mut BytesMut) {
+fn put_control_header(kind: u16, flags: u8, length: usize, buffer: &mut BytesMut) {
     buffer.put_u16(CONTROL | VERSION);
     buffer.put_u16(kind);
-    flags_and_length(flags, length, buffer);
+    put_flags_and_length(flags, length, buffer);
 }
 
-fn flags_and_length(flags: u8, length: usize, buffer: &mut BytesMut) {
+fn put_flags_and_length(flags: u8, length: usize, buffer: &mut BytesMut) {
     buffer.put_u8(flags);
     // Chunk lengths are far below the 24-bit limit.
     buffer.put_uint(length as u64, 3);
@@ -164,11 +164,11 @@ mod tests {
             Frame::GoAway,
         ];
         for frame in frames {
-            let mut whole = BytesMut::new();
-            encode(&frame, &mut whole);
-            let mut buffer = BytesMut::from(&whole[..whole.len() - 1]);
+            let mut encoded = BytesMut::new();
+            encode(&frame, &mut encoded);
+            let mut buffer = BytesMut::from(&encoded[..encoded.len() - 1]);
             assert_eq!(decode(&mut buffer).unwrap(), None);
-            buffer.put_u8(whole[whole.len() - 1]);
+            buffer.put_u8(encoded[encoded.len() - 1]);
             assert_eq!(decode(&mut buffer).unwrap(), Some(frame));
             assert!(buffer.is_empty());
         }

@@ -11,45 +11,48 @@ use flate2::{Decompress, FlushDecompress};
 /// Maximum inflated size of a header block.
 const BLOCK_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of a stored deflate block.
-const STORED_MAX: usize = 0xffff;
+const STORED_BLOCK_BYTES_MAX: usize = 0xffff;
 
 /// The dictionary's entries, each of which gets a four-byte length prefix.
-const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding \
-                     accept-language accept-ranges age allow authorization cache-control \
-                     connection content-base content-encoding content-language content-length \
-                     content-location content-md5 content-range content-type date etag expect \
-                     expires from host if-match if-modified-since if-none-match if-range \
-                     if-unmodified-since last-modified location max-forwards pragma \
-                     proxy-authenticate proxy-authorization range referer retry-after server te \
-                     trailer transfer-encoding upgrade user-agent vary via warning \
-                     www-authenticate method get status 200+OK version HTTP/1.1 url public \
-                     set-cookie keep-alive origin";
+const DICTIONARY_ENTRIES: &str = "options head post put delete trace accept accept-charset \
+                                  accept-encoding accept-language accept-ranges age allow \
+                                  authorization cache-control connection content-base \
+                                  content-encoding content-language content-length \
+                                  content-location content-md5 content-range content-type date \
+                                  etag expect expires from host if-match if-modified-since \
+                                  if-none-match if-range if-unmodified-since last-modified \
+                                  location max-forwards pragma proxy-authenticate \
+                                  proxy-authorization range referer retry-after server te trailer \
+                                  transfer-encoding upgrade user-agent vary via warning \
+                                  www-authenticate method get status 200+OK version HTTP/1.1 url \
+                                  public set-cookie keep-alive origin";
 /// The rest of the dictionary, without length prefixes.
-const TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
-                    Non-Authoritative Information204 No Content301 Moved Permanently400 Bad \
-                    Request401 Unauthorized403 Forbidden404 Not Found500 Internal Server Error501 \
-                    Not Implemented503 Service UnavailableJan Feb Mar Apr May Jun Jul Aug Sept Oct \
-                    Nov Dec 00:00:00 Mon, Tue, Wed, Thu, Fri, Sat, Sun, GMTchunked,text/html,\
-                    image/png,image/jpg,image/gif,application/xml,application/xhtml+xml,text/plain,\
-                    text/javascript,publicprivatemax-age=gzip,deflate,\
-                    sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
+const DICTIONARY_TAIL: &str = "100101201202205206300302303304305306307402405406407408409410411412413414415416417502504505203 \
+                               Non-Authoritative Information204 No Content301 Moved Permanently400 \
+                               Bad Request401 Unauthorized403 Forbidden404 Not Found500 Internal \
+                               Server Error501 Not Implemented503 Service UnavailableJan Feb Mar \
+                               Apr May Jun Jul Aug Sept Oct Nov Dec 00:00:00 Mon, Tue, Wed, Thu, \
+                               Fri, Sat, Sun, GMTchunked,text/html,image/png,image/jpg,image/gif,\
+                               application/xml,application/xhtml+xml,text/plain,text/javascript,\
+                               publicprivatemax-age=gzip,deflate,\
+                               sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 
 static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut dictionary = Vec::new();
-    for word in WORDS.split_whitespace() {
-        let word = word.replace('+', " ");
-        dictionary.put_u32(u32::try_from(word.len()).unwrap_or(0));
-        dictionary.put_slice(word.as_bytes());
+    for entry in DICTIONARY_ENTRIES.split_whitespace() {
+        let entry = entry.replace('+', " ");
+        dictionary.put_u32(u32::try_from(entry.len()).unwrap_or(0));
+        dictionary.put_slice(entry.as_bytes());
     }
-    dictionary.put_slice(TAIL.as_bytes());
+    dictionary.put_slice(DICTIONARY_TAIL.as_bytes());
     dictionary
 });
 
 /// Ordered name-value pairs.
 pub type Headers = Vec<(String, String)>;
 
-fn malformed(what: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("malformed headers: {what}"))
+fn malformed(cause: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("malformed headers: {cause}"))
 }
 
 /// Reads the blocks of one direction.
@@ -63,9 +66,9 @@ impl Reader {
     /// Decodes the next block.
     pub fn read(&mut self, block: &[u8]) -> io::Result<Headers> {
         let mut plain = Vec::with_capacity(BLOCK_BYTES_MAX);
-        let begin = self.0.total_in();
+        let start = self.0.total_in();
         loop {
-            let used = usize::try_from(self.0.total_in() - begin).map_err(malformed)?;
+            let used = usize::try_from(self.0.total_in() - start).map_err(malformed)?;
             let rest = block.get(used..).unwrap_or_default();
             match self.0.decompress_vec(rest, &mut plain, FlushDecompress::Sync) {
                 Err(error) if error.needs_dictionary().is_some() => {
@@ -73,7 +76,7 @@ impl Reader {
                 }
                 Err(error) => return Err(malformed(error)),
                 Ok(_)
-                    if usize::try_from(self.0.total_in() - begin).map_err(malformed)?
+                    if usize::try_from(self.0.total_in() - start).map_err(malformed)?
                         == block.len() =>
                 {
                     break;
@@ -107,7 +110,7 @@ fn parse(mut plain: Bytes) -> io::Result<Headers> {
 /// Writes the blocks of one direction.
 #[derive(Default)]
 pub struct Writer {
-    begun: bool,
+    started: bool,
 }
 
 impl Writer {
@@ -121,12 +124,12 @@ impl Writer {
             plain.put_slice(text.as_bytes());
         }
         let mut block = BytesMut::new();
-        if !std::mem::replace(&mut self.begun, true) {
+        if !std::mem::replace(&mut self.started, true) {
             // zlib header: deflate, 32 KiB window, no dictionary, fastest level, and the check
             // bits.
             block.put_u16(0x7801);
         }
-        for chunk in plain.chunks(STORED_MAX) {
+        for chunk in plain.chunks(STORED_BLOCK_BYTES_MAX) {
             let length = u16::try_from(chunk.len()).unwrap_or(0);
             block.put_u8(0);
             block.put_u16_le(length);
@@ -186,7 +189,7 @@ mod tests {
             headers(&[("streamtype", "error"), ("port", "80")]),
             headers(&[("streamtype", "data"), ("port", "80")]),
         ] {
-            let stored = Writer { begun: true }.write(&sent);
+            let stored = Writer { started: true }.write(&sent);
             let mut deflated = Vec::with_capacity(4096);
             compress
                 .compress_vec(&stored[5..stored.len() - 5], &mut deflated, FlushCompress::Sync)
