@@ -23,7 +23,7 @@ use crate::{
     cpu_manager,
     eviction::{
         self, SoftThreshold,
-        thresholds::{self, Signal, ThresholdValue, Thresholds},
+        thresholds::{self, Signal, Thresholds},
     },
     images::{PULLS_AT_ONCE, gc, verification::Verification},
     log_rotation::Policy,
@@ -315,7 +315,7 @@ impl Configuration {
         let fields: Option<serde_norway::Mapping> =
             kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let implemented = serde_norway::to_value(File::default())
-            .map_err(|error| Error::Format(error.to_string().into()))?;
+            .map_err(|error| Error::Format(serde::de::Error::custom(error)))?;
         if let (Some(fields), Some(implemented)) = (fields, implemented.as_mapping()) {
             errors.0.extend(fixed_fields::unsupported_fields(&fields, implemented));
         }

@@ -15,7 +15,7 @@ use jiff::Timestamp;
 use kontiki_api::resources::{POD_DISRUPTION_BUDGETS, PODS};
 use kontiki_client::{events::EventType, reflector::ObjectKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use self::{

@@ -23,7 +23,7 @@ use kontiki_client::{
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -356,7 +356,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn eviction_taints_are_removed_when_no_node_is_ready() {
-        let node = |name: &str, taints: Value| {
+        let node = |name: &str, taints: serde_json::Value| {
             let status = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
             json!({
                 "apiVersion": "v1",
@@ -367,7 +367,7 @@ mod tests {
             })
         };
         let evicting = json!([{"key": health::UNREACHABLE, "effect": "NoExecute"}]);
-        let is_untainted = |node: &Value| {
+        let is_untainted = |node: &serde_json::Value| {
             node["spec"]["taints"]
                 .as_array()
                 .is_some_and(|taints| taints.iter().all(|taint| taint["effect"] == "NoSchedule"))

@@ -30,11 +30,11 @@ fn log_seccomp_and_shutdown_settings_are_parsed() {
                 enableSystemLogQuery: true\n\
                 shutdownGracePeriod: 30s\n\
                 shutdownGracePeriodCriticalPods: 10s\n";
-    let parse = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(parse.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
-    assert_eq!(parse.logs_period, Duration::from_secs(90));
-    assert!(parse.seccomp_default && parse.system_logs && parse.log_query);
-    let graces: Vec<_> = parse.shutdown.iter().map(|period| period.grace.as_secs()).collect();
+    let configuration = Configuration::parse(text).unwrap_or_default();
+    assert_eq!(configuration.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
+    assert_eq!(configuration.logs_period, Duration::from_secs(90));
+    assert!(configuration.seccomp_default && configuration.system_logs && configuration.log_query);
+    let graces: Vec<_> = configuration.shutdown.iter().map(|period| period.grace.as_secs()).collect();
     assert_eq!(graces, [20, 10]);
     let never = Configuration::parse("containerLogMaxSize: \"-1\"").unwrap_or_default();
     assert_eq!(never.logs.bytes_max, None);
@@ -67,11 +67,11 @@ fn soft_eviction_threshold_requires_a_grace_period() {
     let soft = "evictionSoft: {memory.available: 1Gi}\n\
                 evictionMinimumReclaim: {memory.available: 0Mi, nodefs.available: 1Gi}\n\
                 evictionMaxPodGracePeriod: 60\n";
-    let parse = Configuration::parse(&format!(
+    let configuration = Configuration::parse(&format!(
         "{soft}evictionSoftGracePeriod: {{memory.available: 1m30s}}"
     ))
     .unwrap_or_default();
-    let eviction = parse.eviction;
+    let eviction = configuration.eviction;
     assert_eq!(
         eviction.soft,
         [(
@@ -97,13 +97,13 @@ fn soft_eviction_threshold_requires_a_grace_period() {
 
 #[test]
 fn reserved_resources_and_pod_limits_are_parsed() {
-    let parse = Configuration::parse(
+    let configuration = Configuration::parse(
         "maxPods: 20\npodPidsLimit: 100\nkubeReserved: {cpu: 100m}\nsystemReserved: {memory: 1Ki}",
     );
-    let parse = parse.unwrap_or_default();
-    assert_eq!((parse.pods_max, parse.pod_pids_max), (20, Some(100)));
+    let configuration = configuration.unwrap_or_default();
+    assert_eq!((configuration.pods_max, configuration.pod_pids_max), (20, Some(100)));
     assert_eq!(
-        parse.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)),
+        configuration.reserved.map(|reserved| (reserved.cpu_millis, reserved.memory_bytes)),
         [(100, 0), (0, 1024)]
     );
     assert!(validation_errors("systemReserved: {pid: 1}").contains("systemReserved[pid]"));
@@ -113,13 +113,13 @@ fn reserved_resources_and_pod_limits_are_parsed() {
     );
     assert!(
         Configuration::parse("cpuManagerPolicy: static\nkubeReserved: {cpu: 1}")
-            .is_ok_and(|parse| parse.cpu_policy.is_static)
+            .is_ok_and(|configuration| configuration.cpu_policy.is_static)
     );
 }
 
 #[test]
 fn cpu_memory_and_topology_manager_settings_are_parsed() {
-    let parse = Configuration::parse(
+    let configuration = Configuration::parse(
         "cpuManagerPolicy: static\n\
          cpuManagerPolicyOptions: {full-pcpus-only: \"true\", align-by-socket: \"false\"}\n\
          reservedSystemCPUs: 0,4-5\n\
@@ -131,10 +131,10 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
          memoryManagerPolicy: Static\n\
          reservedMemory: [{numaNode: 1, limits: {memory: 1000Mi}}]\n",
     );
-    let parse = parse.unwrap_or_default();
+    let configuration = configuration.unwrap_or_default();
     let reserved = Some([0, 4, 5].into());
     assert_eq!(
-        parse.cpu_policy,
+        configuration.cpu_policy,
         cpu_manager::Policy {
             is_static: true,
             full_pcpus_only: true,
@@ -142,26 +142,26 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
             reserved
         }
     );
-    assert_eq!(parse.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
+    assert_eq!(configuration.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!(
-        (parse.placement.policy.name(), parse.placement.is_pod_scope, parse.placement.nodes_max),
+        (configuration.placement.policy.name(), configuration.placement.is_pod_scope, configuration.placement.nodes_max),
         ("restricted", true, 16)
     );
     assert_eq!(
-        parse.memory_of_nodes,
+        configuration.memory_of_nodes,
         Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into())
     );
     assert!(
         validation_errors("cpuManagerPolicyOptions: {align-by-socket: \"true\"}")
             .contains("supports only full-pcpus-only")
     );
-    let parse =
+    let configuration =
         Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true")
             .unwrap_or_default();
-    assert!(parse.limited_swap && parse.kills_singly);
+    assert!(configuration.limited_swap && configuration.kills_singly);
     assert!(
         Configuration::parse("memorySwap: {swapBehavior: NoSwap}")
-            .is_ok_and(|parse| !parse.limited_swap)
+            .is_ok_and(|configuration| !configuration.limited_swap)
     );
     assert!(validation_errors("topologyManagerPolicy: near").contains("must be none, best-effort"));
     assert!(
@@ -175,8 +175,8 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
     let text = "shutdownGracePeriodByPodPriority:\n\
                 - {priority: 100, shutdownGracePeriodSeconds: 1}\n\
                 - {priority: 0, shutdownGracePeriodSeconds: 2}\n";
-    let parse = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(parse.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
+    let configuration = Configuration::parse(text).unwrap_or_default();
+    assert_eq!(configuration.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
 }
 
 #[test]
@@ -244,15 +244,15 @@ syncFrequency: 60s
 volumeStatsAggPeriod: 0s
 ";
     assert_eq!(validation_errors(text), "");
-    let parse = Configuration::parse(text).unwrap_or_default();
+    let configuration = Configuration::parse(text).unwrap_or_default();
     let default = Configuration::default();
     assert_eq!(
-        (parse.eviction.transition, parse.images.age_min),
+        (configuration.eviction.transition, configuration.images.age_min),
         (default.eviction.transition, default.images.age_min)
     );
-    assert_eq!(parse.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
+    assert_eq!(configuration.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
     assert_eq!(
-        parse.dns_servers,
+        configuration.dns_servers,
         ["10.96.0.10".parse::<IpAddr>().unwrap_or(IpAddr::from([0, 0, 0, 0]))]
     );
 }
@@ -277,7 +277,7 @@ readOnlyPort: 0
 tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]
 ";
     assert_eq!(validation_errors(text), "");
-    assert!(Configuration::parse(text).is_ok_and(|parse| parse.protects_kernel));
+    assert!(Configuration::parse(text).is_ok_and(|configuration| configuration.protects_kernel));
 }
 
 #[test]
@@ -353,10 +353,10 @@ fn feature_gates_are_accepted_only_with_their_fixed_values() {
 
 #[test]
 fn configuration_is_parsed_as_yaml_1_1() {
-    let parse =
+    let configuration =
         Configuration::parse("seccompDefault: yes\nfailSwapOn: off\n<<: {maxPods: 1_000}\n---\n")
             .unwrap();
-    assert_eq!((parse.seccomp_default, parse.pods_max), (true, 1000));
+    assert_eq!((configuration.seccomp_default, configuration.pods_max), (true, 1000));
     let error = anyhow::Error::from(Configuration::parse("maxPods: many").unwrap_err());
     assert!(format!("{error:#}").contains("maxPods: invalid type"), "{error:#}");
 }
