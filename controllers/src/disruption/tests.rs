@@ -1,6 +1,8 @@
 //! Tests of the disruptions that budgets allow, and of their events and conditions.
 #![allow(clippy::unwrap_used)]
 
+use serde_json::Value;
+
 use super::{
     status::DesiredCounts,
     workloads::{ScaleError, WorkloadScale},

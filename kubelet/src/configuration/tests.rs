@@ -1,5 +1,6 @@
 //! Tests of the values that configuration files set, and of validation errors.
 use super::*;
+use crate::eviction::thresholds::ThresholdValue;
 
 fn validation_errors(text: &str) -> String {
     Configuration::parse(text).err().map(|error| error.to_string()).unwrap_or_default()

@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kontiki_kubelet::{
     cgroups::Hierarchies,
-    pods::config::GROUPS,
+    pods::config::QOS_CGROUPS,
     runtime::{RuntimeService, cri::Cri},
     shutdown::{
         self, ApiPods, Runtime, Termination,
@@ -132,7 +132,7 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
     }
     // Remove the parent cgroups only if they are empty, because another kubelet may have pods in
     // them.
-    for (_, directory) in GROUPS.iter().rev().flat_map(|cgroup| hierarchies.folders(cgroup)) {
+    for (_, directory) in QOS_CGROUPS.iter().rev().flat_map(|cgroup| hierarchies.folders(cgroup)) {
         super::remove_if_empty(&directory);
     }
     Ok(())
@@ -166,7 +166,7 @@ fn pod_cgroup(record: &[u8]) -> Option<String> {
     let record: Value = serde_json::from_slice(record).ok()?;
     let cgroup = record["cgroup"].as_str()?.trim_start_matches('/');
     let (parent, name) = cgroup.rsplit_once('/')?;
-    (GROUPS.contains(&parent) && name.starts_with("pod")).then(|| cgroup.to_owned())
+    (QOS_CGROUPS.contains(&parent) && name.starts_with("pod")).then(|| cgroup.to_owned())
 }
 
 /// Signals the processes that `find` returns, and returns whether all of them exited within the
