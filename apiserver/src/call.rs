@@ -129,7 +129,7 @@ impl Call {
 
     /// Whether the `dryRun` query parameter is set.
     pub fn dry_run_option(&self) -> Result<bool, FieldError> {
-        let values: Vec<&str> = self.info.every("dryRun").collect();
+        let values: Vec<&str> = self.info.parameter_values("dryRun").collect();
         check_dry_run(&values).map(|()| !values.is_empty())
     }
 

@@ -59,7 +59,7 @@ impl Component {
         headers: &HeaderMap,
     ) -> Result<Response<Body>, Status> {
         let attributes = Attributes::non_resource(&info.verb, &info.path);
-        match Impersonation::of(headers)? {
+        match Impersonation::from_headers(headers)? {
             Some(impersonation) => {
                 let mode =
                     server.authorize_impersonation(user, &impersonation, &attributes).await?;
@@ -67,7 +67,7 @@ impl Component {
             }
             None => server.access.authorize(user, &attributes).await?,
         }
-        let encoded = kontiki_metrics::text(&self.metrics.lock());
+        let encoded = kontiki_metrics::encode_registry(&self.metrics.lock());
         let text = encoded.map_err(|error| Status::internal_error(error.to_string()))?;
         let media = HeaderValue::from_static(kontiki_metrics::MEDIA_TYPE);
         Ok(response::with_body(StatusCode::OK, media, response::full(text.into())))

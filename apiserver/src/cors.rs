@@ -43,8 +43,7 @@ impl Origins {
     ///
     /// # Errors
     /// An expression is invalid, or is not anchored to the start and end of the host name.
-    #[deprecated(note = "matching=>from_patterns")]
-    pub fn matching(expressions: &[String]) -> Result<Self, OriginError> {
+    pub fn from_patterns(expressions: &[String]) -> Result<Self, OriginError> {
         let compile = |text: &String| {
             let is_anchored =
                 (text.contains('^') || text.contains("//")) && text.contains(['$', ':']);

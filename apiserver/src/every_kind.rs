@@ -200,7 +200,7 @@ impl LifecycleCheck<'_> {
     fn new<'a>(handle: &'a Handle, key: &ResourceKey) -> LifecycleCheck<'a> {
         LifecycleCheck {
             handle,
-            resource: registry::of(key).unwrap(),
+            resource: registry::find_by_key(key).unwrap(),
             failures: RefCell::default(),
         }
     }
@@ -255,7 +255,7 @@ impl LifecycleCheck<'_> {
         changed["metadata"]["labels"]["stage"] = json!("updated");
         let updated = self.send(Method::PUT, &object, &changed, StatusCode::OK).await;
         // Some kinds increment their generation when labels change.
-        let is_label_counted = self.resource.strategy.counted_metadata() == Some("labels");
+        let is_label_counted = self.resource.strategy.generation_metadata_field() == Some("labels");
         for (field, is_unchanged) in
             [("resourceVersion", false), ("generation", !is_label_counted), ("uid", true)]
         {

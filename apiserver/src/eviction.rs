@@ -78,7 +78,7 @@ pub async fn evict(
     // A dry run requested in `deleteOptions` must not decrement the budget or mark the pod either.
     let is_dry_run =
         eviction["deleteOptions"]["dryRun"].as_array().is_some_and(|values| !values.is_empty());
-    let mut request = Request::of(call, pods, Operation::Create, name)?;
+    let mut request = Request::from_call(call, pods, Operation::Create, name)?;
     request.dry_run |= is_dry_run;
     server.admission.admit(&request, &mut eviction, &Value::Null).await?;
     let options = match &eviction["deleteOptions"] {
@@ -197,7 +197,8 @@ async fn try_decrement_budget(
                        subresource does not support.";
         return Err(Status::failure(500, "", message));
     }
-    let resource = registry::of(&POD_DISRUPTION_BUDGETS).ok_or_else(Status::no_such_path)?;
+    let resource =
+        registry::find_by_key(&POD_DISRUPTION_BUDGETS).ok_or_else(Status::no_such_path)?;
     let now = Timestamp::now();
     let mut transaction =
         server.storage.begin(resource, request.namespace, meta::name(budget)).await?;

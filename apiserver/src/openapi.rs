@@ -31,7 +31,7 @@ fn accepted_media_types(call: &Call) -> impl Iterator<Item = &str> {
 
 /// Whether `Accept` lists OpenAPI protobuf before JSON.
 fn prefers_protobuf(call: &Call) -> bool {
-    let protobuf_types = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::ANSWER_MEDIA_TYPE];
+    let protobuf_types = [openapi::protobuf::MEDIA_TYPE, openapi::protobuf::RESPONSE_MEDIA_TYPE];
     accepted_media_types(call)
         .find(|entry| protobuf_types.contains(entry) || *entry == JSON)
         .is_some_and(|entry| protobuf_types.contains(&entry))
@@ -80,13 +80,13 @@ pub async fn handle(
     if let ["v3", path @ ..] = path_segments
         && let Some(extension) = served.others.find_by_path(&path.join("/"))
     {
-        return aggregation::openapi::document(server, call, extension).await;
+        return aggregation::openapi::serve_v3_document(server, call, extension).await;
     }
     let mut response = match path_segments {
         ["v2"] if prefers_protobuf(call) => {
             let build = |served: &Served| openapi::protobuf::encode(&build_v2(served));
             let document = server.documents.get(Name::OpenApiV2Protobuf, &served, build).await?;
-            return Ok(document.to_response(call, openapi::protobuf::ANSWER_MEDIA_TYPE));
+            return Ok(document.to_response(call, openapi::protobuf::RESPONSE_MEDIA_TYPE));
         }
         ["v2"] | ["v3", _, ..] if !accepts_json(call) => empty_response(StatusCode::NOT_ACCEPTABLE),
         ["v2"] => {
@@ -123,7 +123,7 @@ fn find_group_version(served: &Served, group: &str, version: &str) -> Result<Gro
 }
 
 fn build_v2(served: &Served) -> Value {
-    aggregation::openapi::merged_v2(openapi::document_v2(&served.custom.resources), &served.others)
+    aggregation::openapi::merge_v2(openapi::document_v2(&served.custom.resources), &served.others)
 }
 
 async fn v3_document(
@@ -142,13 +142,13 @@ async fn v3_document(
 
 async fn index(server: &ApiServer, served: &Served) -> Result<Value, Status> {
     let mut documents = Vec::new();
-    for name in registry::group_versions_of(&served.resources()) {
+    for name in registry::distinct_group_versions(&served.resources()) {
         documents.push((name, v3_document(server, served, name).await?));
     }
     let local = openapi::index(
         documents.iter().map(|((group, version), document)| (*group, *version, document.hash())),
     );
-    Ok(aggregation::openapi::index(local, &served.others))
+    Ok(aggregation::openapi::merge_v3_index(local, &served.others))
 }
 
 /// Marks the response as immutable and cacheable if its URL contains the document's hash, as URLs

@@ -167,8 +167,7 @@ impl RequestInfo {
     }
 
     /// Every value of a query parameter, in order.
-    #[deprecated(note = "every=>parameter_values")]
-    pub fn every<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub fn parameter_values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.query_pairs.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 

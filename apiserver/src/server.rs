@@ -170,7 +170,7 @@ async fn accept_for_component(tls: TlsSource, server: Server, shutdown: Cancella
 /// an idle server.
 async fn poll_ca_files(tls: TlsSource) {
     loop {
-        tokio::time::sleep(kontiki_host::reload::POLL).await;
+        tokio::time::sleep(kontiki_host::reload::RELOAD_POLL_INTERVAL).await;
         tls.refresh();
     }
 }

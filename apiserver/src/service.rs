@@ -137,7 +137,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
         caches,
         encryption: options.encryption.clone(),
         event_leases: Arc::new(storage::EventLeases::new(options.settings.event_ttl)),
-        cut_off: storage::leader_loss::monitor(options.kv.leadership(), shutdown.clone()),
+        leader_lost: storage::leader_loss::monitor(options.kv.leadership(), shutdown.clone()),
         connections: Arc::default(),
         loopback: Loopback::default(),
     };
@@ -149,7 +149,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     ));
     let authorizer = authorization::sync::start(
         Arc::clone(&storage.caches),
-        settings.authorities.rules(),
+        settings.authorization.built_in_authorizers(),
         shutdown.clone(),
     );
     let objects = Arc::new(StoredObjects { storage: storage.clone() });
@@ -164,7 +164,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     let issuers = Issuers::start(issuers, file, &name, &mut metrics, &shutdown);
     let authenticator = authenticator
         .with_front_proxy(options.trust.front_proxy.clone())
-        .with(settings)
+        .with_settings(settings)
         .with_issuers(issuers);
     metrics.register_collector(Box::new(Objects(Arc::clone(&storage.caches))));
     crate::metrics::admission::register(&mut metrics);
@@ -181,10 +181,10 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
     let flow_control = Arc::new(Dispatcher::new(settings.requests_max, &mut metrics));
     flowcontrol::start(Arc::clone(&storage.caches), Arc::clone(&flow_control), shutdown.clone());
     let kubelets =
-        options.kubelet.clone().map(|client| (client, settings.kubelet_addresses.clone()));
+        options.kubelet.clone().map(|client| (client, settings.kubelet_address_types.clone()));
     let collector = resource_metrics::Collector::start(storage.clone(), kubelets, shutdown.clone());
     let authorizer_chain = authorization::chain::AuthorizerChain::start(
-        &settings.authorities,
+        &settings.authorization,
         &name,
         &mut metrics,
         shutdown.clone(),
@@ -196,7 +196,7 @@ pub fn start(options: Options, metrics: Registry, shutdown: CancellationToken) -
             admission::Context::new(storage.clone(), access.clone(), Weak::clone(server) as _);
         let chain = Chain::new(context, admission::plugins(&settings.admission));
         ApiServer {
-            admission: chain.choose(&settings.plugins_on, &settings.plugins_off),
+            admission: chain.select_plugins(&settings.enabled_plugins, &settings.disabled_plugins),
             options,
             storage,
             access,

@@ -6,7 +6,7 @@ use http::HeaderValue;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    addresses::NodePorts,
+    addresses::NodePortRange,
     admission,
     auth::{
         openid::{self, Issuer},
@@ -17,7 +17,7 @@ use crate::{
     authorization::AuthorizationConfig,
     cors::Origins,
     kubelet, limits,
-    storage::key_prefix::Root,
+    storage::key_prefix::KeyPrefix,
 };
 
 #[derive(Clone, Debug)]
@@ -29,13 +29,11 @@ pub struct Settings {
     /// Value of the `Strict-Transport-Security` response header.
     pub transport_security: Option<HeaderValue>,
     /// Allowed CORS origins.
-    #[deprecated(note = "origins=>cors_origins")]
-    pub origins: Origins,
+    pub cors_origins: Origins,
     /// Host and port reported in discovery. Defaults to the advertise address if empty.
     pub external_address: String,
     /// Key prefix in the store.
-    #[deprecated(note = "root=>key_prefix")]
-    pub root: Root,
+    pub key_prefix: KeyPrefix,
     /// Whether TLS 1.3 is the minimum version.
     pub only_tls13: bool,
     /// Allowed TLS 1.2 cipher suites. Empty allows all.
@@ -47,29 +45,24 @@ pub struct Settings {
     /// Whether the controllers run in this process, which reserves their ServiceAccount names.
     pub has_controllers: bool,
     /// Names of optional admission plugins to enable.
-    #[deprecated(note = "plugins_on=>enabled_plugins")]
-    pub plugins_on: Vec<String>,
+    pub enabled_plugins: Vec<String>,
     /// Names of admission plugins to disable.
-    #[deprecated(note = "plugins_off=>disabled_plugins")]
-    pub plugins_off: Vec<String>,
+    pub disabled_plugins: Vec<String>,
     /// Per-plugin admission configuration.
     pub admission: admission::Configuration,
     /// The port range for NodePort Services.
-    pub node_ports: NodePorts,
+    pub node_ports: NodePortRange,
     /// Maximum number of in-flight requests, excluding watches.
     pub requests_max: u32,
     /// Timeout for requests that are not long-running.
     pub request_timeout: Duration,
     /// Minimum duration of a watch that specifies no timeout.
-    #[deprecated(note = "watch_life=>min_watch_timeout")]
-    pub watch_life: Duration,
+    pub min_watch_timeout: Duration,
     /// Maximum lifetime of a requested ServiceAccount token. Zero means unlimited.
-    #[deprecated(note = "token_life_max=>token_lifetime_max")]
-    pub token_life_max: Duration,
+    pub token_lifetime_max: Duration,
     /// Extended lifetime of pod tokens, which are still refreshed hourly. `None` disables the
     /// extension.
-    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
-    pub extended_token_life: Option<Duration>,
+    pub extended_token_lifetime: Option<Duration>,
     /// Fraction of HTTP/2 requests that trigger a GOAWAY, to rebalance clients across servers; 0 to
     /// 0.02.
     pub goaway_chance: f64,
@@ -87,17 +80,13 @@ pub struct Settings {
     /// Webhook that authenticates tokens that no other authenticator recognizes.
     pub token_webhook: Option<token_webhook::Settings>,
     /// JWKS URI for ServiceAccount tokens. Derived from the issuer if empty.
-    #[deprecated(note = "keys_uri=>jwks_uri")]
-    pub keys_uri: String,
+    pub jwks_uri: String,
     /// The authorizer chain.
-    #[deprecated(note = "authorities=>authorization")]
-    pub authorities: AuthorizationConfig,
+    pub authorization: AuthorizationConfig,
     /// Node address types for kubelet connections, in order of preference.
-    #[deprecated(note = "kubelet_addresses=>kubelet_address_types")]
-    pub kubelet_addresses: Vec<String>,
+    pub kubelet_address_types: Vec<String>,
     /// Cancelled ahead of shutdown. The server then reports not ready but keeps serving requests.
-    #[deprecated(note = "leaving=>draining")]
-    pub leaving: CancellationToken,
+    pub draining: CancellationToken,
     /// The flags that the process runs with, for `/flagz`.
     pub flags: BTreeMap<String, String>,
 }
@@ -108,23 +97,23 @@ impl Default for Settings {
             audiences: Vec::new(),
             former_issuers: Vec::new(),
             transport_security: None,
-            origins: Origins::default(),
+            cors_origins: Origins::default(),
             external_address: String::new(),
-            root: Root::default(),
+            key_prefix: KeyPrefix::default(),
             only_tls13: false,
             cipher_suites: Vec::new(),
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
             has_controllers: false,
-            plugins_on: Vec::new(),
-            plugins_off: Vec::new(),
+            enabled_plugins: Vec::new(),
+            disabled_plugins: Vec::new(),
             admission: admission::Configuration::default(),
-            node_ports: NodePorts::default(),
+            node_ports: NodePortRange::default(),
             requests_max: 600,
             request_timeout: limits::REQUEST_TIMEOUT,
-            watch_life: limits::WATCH_TIMEOUT_MIN,
-            token_life_max: Duration::ZERO,
-            extended_token_life: Some(limits::EXTENDED_TOKEN_LIFETIME),
+            min_watch_timeout: limits::WATCH_TIMEOUT_MIN,
+            token_lifetime_max: Duration::ZERO,
+            extended_token_lifetime: Some(limits::EXTENDED_TOKEN_LIFETIME),
             goaway_chance: 0.0,
             event_ttl: Duration::from_secs(3600),
             compaction_interval: Duration::from_secs(300),
@@ -132,10 +121,10 @@ impl Default for Settings {
             issuers_file: None,
             token_file: TokenFile::default(),
             token_webhook: None,
-            keys_uri: String::new(),
-            authorities: AuthorizationConfig::default(),
-            kubelet_addresses: kubelet::ADDRESS_TYPES.map(str::to_owned).to_vec(),
-            leaving: CancellationToken::new(),
+            jwks_uri: String::new(),
+            authorization: AuthorizationConfig::default(),
+            kubelet_address_types: kubelet::ADDRESS_TYPES.map(str::to_owned).to_vec(),
+            draining: CancellationToken::new(),
             flags: BTreeMap::new(),
         }
     }

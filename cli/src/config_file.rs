@@ -181,7 +181,7 @@ pub fn mounts_for_environment(
         from: path.to_owned(),
         to: path.to_owned(),
         read_only,
-        receives_mounts: false,
+        propagates_from_host: false,
     };
     let mut mounts = Vec::new();
     for flag in flags.filter(is_input) {

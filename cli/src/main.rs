@@ -164,7 +164,7 @@ fn main() -> ExitCode {
         return report_failure(&anyhow::anyhow!("cannot unblock signals: {error}"));
     }
     allocator::purge_immediately();
-    kontiki_metrics::count_tasks_by(task_counts);
+    kontiki_metrics::set_task_stats_source(task_counts);
     // Use one crypto provider everywhere, including in libraries that use the process default.
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         return report_failure(&anyhow::anyhow!("a crypto provider is already installed"));
@@ -184,7 +184,7 @@ fn main() -> ExitCode {
             commands::apiserver::Arguments { flags: std::env::args().skip(1).collect() };
         return commands::apiserver::run(&arguments).unwrap_or_else(|error| report_failure(&error));
     }
-    if kontiki_ctl::completion::respond(program) {
+    if kontiki_ctl::completion::complete_if_requested(program) {
         return ExitCode::SUCCESS;
     }
     let mut arguments: Vec<_> = std::env::args_os().collect();
@@ -274,7 +274,7 @@ fn main() -> ExitCode {
             kontiki_local::launch::run(&node.cluster, &node.node, open_files)
         }
         Command::HoldNamespaces(arguments) => {
-            kontiki_local::rootless::hold(&arguments.cluster).map(|()| ExitCode::SUCCESS)
+            kontiki_local::rootless::hold_namespaces(&arguments.cluster).map(|()| ExitCode::SUCCESS)
         }
         Command::UserNamespace => {
             kontiki_local::rootless::create_for_parent().map(|()| ExitCode::SUCCESS)
@@ -299,12 +299,12 @@ fn raise_open_file_limit() {
 }
 
 /// Returns the task and worker counts of the current Tokio runtime.
-fn task_counts() -> kontiki_metrics::Tasks {
+fn task_counts() -> kontiki_metrics::TaskStats {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
-        return kontiki_metrics::Tasks::default();
+        return kontiki_metrics::TaskStats::default();
     };
     let metrics = runtime.metrics();
-    kontiki_metrics::Tasks { alive: metrics.num_alive_tasks(), workers: metrics.num_workers() }
+    kontiki_metrics::TaskStats { alive: metrics.num_alive_tasks(), workers: metrics.num_workers() }
 }
 
 fn report_failure(error: &anyhow::Error) -> ExitCode {

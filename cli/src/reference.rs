@@ -78,7 +78,7 @@ fn table_sections(table: &Table) -> String {
         for flag in *flags {
             let note = match flag.support {
                 Support::Honoured => String::new(),
-                Support::Satisfied(reason) => format!(" **Accepted:** {reason}."),
+                Support::Accepted(reason) => format!(" **Accepted:** {reason}."),
                 Support::Refused(reason) => format!(" **Refused:** {reason}."),
             };
             text += &format!(
@@ -143,7 +143,7 @@ fn command_sections(path: &str, command: &Command, first_commands: &mut FirstCom
     if let Some(table) = table {
         text += &format!(
             "Each flag is also a variable: `--some-flag` is `{}`.\n",
-            table.variable("some-flag")
+            table.env_var_name("some-flag")
         );
         text += &table_sections(table);
     } else {

@@ -73,7 +73,7 @@ use kontiki_client::{Client, leader};
 use kontiki_host::reload::Reloading;
 use tokio_util::sync::CancellationToken;
 
-pub use self::registry::names;
+pub use self::registry::identity_names;
 
 /// Configuration of the controller manager.
 #[derive(Clone)]
@@ -88,8 +88,7 @@ pub struct Options {
     /// The CAs that sign CSRs.
     pub signers: certificates::Signers,
     /// Cluster CIDRs from which nodes get their pod CIDRs: one, or one per IP family.
-    #[deprecated(note = "pod_networks=>cluster_cidrs")]
-    pub pod_networks: Vec<node_ipam::Network>,
+    pub cluster_cidrs: Vec<node_ipam::ClusterCidr>,
     /// How long an auto-generated ServiceAccount token Secret may go unused before it is cleaned
     /// up.
     pub legacy_token_clean_up_period: Duration,
@@ -98,7 +97,7 @@ pub struct Options {
     /// How long a node may go without a heartbeat before it counts as not ready.
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
-    pub eviction_rates: node_lifecycle::Rates,
+    pub eviction_rates: node_lifecycle::EvictionRates,
     /// Delay before the pods of an unreachable node are replaced. An annotation can override it.
     pub failover_after: failover::Delay,
     /// Whether the built-in ingress serves Ingresses and Gateways.

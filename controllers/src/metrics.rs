@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki_metrics::{doubling, histograms};
+use kontiki_metrics::{doubling_histogram, histogram_family};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -45,14 +45,14 @@ struct ScaleLabels {
 
 static SYNCS: LazyLock<Family<SyncLabels, Counter>> = LazyLock::new(Family::default);
 static SYNC_SECONDS: LazyLock<Family<SyncLabels, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.004, 15)));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.004, 15)));
 static FINISHED: LazyLock<Family<FinishLabels, Counter>> = LazyLock::new(Family::default);
 static PODS_FINISHED: LazyLock<Family<PodLabels, Counter>> = LazyLock::new(Family::default);
-static SKEW: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 10));
+static SKEW: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(1.0, 10));
 static EVICTIONS: LazyLock<Family<ZoneLabels, Counter>> = LazyLock::new(Family::default);
 static SCALINGS: LazyLock<Family<ScaleLabels, Counter>> = LazyLock::new(Family::default);
 static SCALING_SECONDS: LazyLock<Family<ScaleLabels, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.001, 15)));
 
 /// Registers the metrics for `/metrics`.
 pub fn register(registry: &mut Registry) {

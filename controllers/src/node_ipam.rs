@@ -32,37 +32,36 @@ const SUBNET_BITS_MAX: u8 = 16;
 
 /// The cluster CIDR of one IP family, and its node mask size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Network=>ClusterCidr")]
-pub struct Network {
+pub struct ClusterCidr {
     cidr: Cidr,
     mask: u8,
 }
 
 type Subnets = Box<dyn Iterator<Item = String> + Send>;
 
-impl Network {
+impl ClusterCidr {
     /// Parses `address/prefix`. The node mask must fit the CIDR and leave at least four addresses
     /// per node.
-    fn parse(cidr: &str, masks: Masks) -> Option<Self> {
+    fn parse(cidr: &str, masks: NodeMaskSizes) -> Option<Self> {
         let cidr = Cidr::parse(cidr)?;
         let (mask, mask_max, bits_max) =
             if cidr.is_v6() { (masks.v6, 126, SUBNET_BITS_MAX) } else { (masks.v4, 30, 30) };
-        let is_valid = cidr.prefix() > 0 && cidr.prefix() <= mask && mask <= mask_max;
-        (is_valid && mask - cidr.prefix() <= bits_max).then_some(Self { cidr, mask })
+        let is_valid = cidr.prefix_len() > 0 && cidr.prefix_len() <= mask && mask <= mask_max;
+        (is_valid && mask - cidr.prefix_len() <= bits_max).then_some(Self { cidr, mask })
     }
 
     /// The offsets of the first and last address of `range` within the cluster CIDR; `None` if they
     /// do not overlap.
     fn offset_range(&self, range: Cidr) -> Option<(u128, u128)> {
         let range = if range.strictly_contains(self.cidr) { self.cidr } else { range };
-        let first = self.cidr.place(range.network())?;
+        let first = self.cidr.offset_of(range.network())?;
         Some((first, first + (1_u128 << range.host_bits()) - 1))
     }
 
     /// The subnets that overlap nothing in `used`, in order. Existing pod CIDRs may have other
     /// sizes, if set manually or with another mask.
     fn free_subnets(self, used: &BTreeSet<String>) -> Subnets {
-        let subnet_bits = self.mask - self.cidr.prefix();
+        let subnet_bits = self.mask - self.cidr.prefix_len();
         let host_bits = self.cidr.host_bits() - subnet_bits;
         let mut spans: BTreeSet<(u128, u128)> =
             used.iter().filter_map(|range| self.offset_range(Cidr::parse(range)?)).collect();
@@ -71,7 +70,7 @@ impl Network {
             while spans.first().is_some_and(|(first, _)| (*first >> host_bits) <= index) {
                 index = index.max((spans.pop_first()?.1 >> host_bits) + 1);
             }
-            let address = self.cidr.address(index << host_bits)?;
+            let address = self.cidr.address_at(index << host_bits)?;
             index += 1;
             Some(format!("{address}/{}", self.mask))
         }))
@@ -80,8 +79,7 @@ impl Network {
 
 /// Prefix lengths of the nodes' pod CIDRs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Masks=>NodeMaskSizes")]
-pub struct Masks {
+pub struct NodeMaskSizes {
     pub v4: u8,
     pub v6: u8,
 }
@@ -97,16 +95,18 @@ pub enum ClusterCidrError {
         masks.v6,
         SUBNET_BITS_MAX
     )]
-    InvalidCidr { cidr: String, masks: Masks },
+    InvalidCidr { cidr: String, masks: NodeMaskSizes },
     #[error("--cluster-cidr {0:?}: expected one CIDR, or one per IP family")]
     NotOnePerFamily(String),
 }
 
 /// Parses `--cluster-cidr`: one CIDR, or two of different families separated by a comma.
-#[deprecated(note = "networks=>parse_cluster_cidrs")]
-pub fn networks(cidrs: &str, masks: Masks) -> Result<Vec<Network>, ClusterCidrError> {
+pub fn parse_cluster_cidrs(
+    cidrs: &str,
+    masks: NodeMaskSizes,
+) -> Result<Vec<ClusterCidr>, ClusterCidrError> {
     let parse_one = |cidr: &str| {
-        Network::parse(cidr.trim(), masks)
+        ClusterCidr::parse(cidr.trim(), masks)
             .ok_or_else(|| ClusterCidrError::InvalidCidr { cidr: cidr.to_owned(), masks })
     };
     let networks = cidrs.split(',').map(parse_one).collect::<Result<Vec<_>, _>>()?;
@@ -131,7 +131,7 @@ impl Allocator {
     /// lists those of all nodes.
     fn reserve(
         &mut self,
-        networks: &[Network],
+        networks: &[ClusterCidr],
         node: &str,
         in_use: impl FnOnce() -> BTreeSet<String>,
     ) -> Option<Vec<String>> {
@@ -182,7 +182,7 @@ async fn run(
     queue: Queue,
     cancel: CancellationToken,
 ) {
-    let networks: Arc<[Network]> = context.options.pod_networks.as_slice().into();
+    let networks: Arc<[ClusterCidr]> = context.options.cluster_cidrs.as_slice().into();
     let reconcile = move |key| {
         reconcile(Arc::clone(&context), Arc::clone(&networks), Arc::clone(&reservations), key)
     };
@@ -191,7 +191,7 @@ async fn run(
 
 async fn reconcile(
     context: Arc<Context>,
-    networks: Arc<[Network]>,
+    networks: Arc<[ClusterCidr]>,
     reservations: Arc<SharedAllocator>,
     key: ObjectKey,
 ) -> ReconcileResult {
@@ -237,11 +237,11 @@ mod tests {
     use super::*;
     use crate::testing;
 
-    const MASKS: Masks = Masks { v4: 24, v6: 64 };
+    const MASKS: NodeMaskSizes = NodeMaskSizes { v4: 24, v6: 64 };
 
     #[test]
     fn pod_cidrs_are_allocated_in_order_without_duplicates() {
-        let networks = networks("10.244.0.0/22,fd00:10:244::/62", MASKS).unwrap();
+        let networks = parse_cluster_cidrs("10.244.0.0/22,fd00:10:244::/62", MASKS).unwrap();
         let used = BTreeSet::from(["10.244.1.0/24".to_owned(), "fd00:10:244::/64".to_owned()]);
         let reservations: Vec<_> =
             networks.iter().flat_map(|network| network.free_subnets(&used)).collect();
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn pod_cidr_does_not_overlap_ranges_of_other_sizes() {
-        let network = networks("10.244.0.0/22", MASKS).unwrap()[0];
+        let network = parse_cluster_cidrs("10.244.0.0/22", MASKS).unwrap()[0];
         let free = |used: &[&str]| {
             network.free_subnets(&used.iter().map(|range| (*range).to_owned()).collect()).next()
         };
@@ -264,7 +264,7 @@ mod tests {
 
     #[test]
     fn nodes_are_scanned_only_after_a_release_or_a_foreign_allocation() {
-        let networks = networks("10.244.0.0/22", MASKS).unwrap();
+        let networks = parse_cluster_cidrs("10.244.0.0/22", MASKS).unwrap();
         let mut allocator = Allocator::default();
         let range = |index: u8| format!("10.244.{index}.0/24");
         assert_eq!(allocator.reserve(&networks, "a", BTreeSet::new), Some(vec![range(0)]));
@@ -288,7 +288,8 @@ mod tests {
         ) -> BoxFuture<'static, ()> {
             let context = Arc::clone(context);
             Box::pin(async move {
-                let networks: Arc<[Network]> = networks("10.244.0.0/22", MASKS).unwrap().into();
+                let networks: Arc<[ClusterCidr]> =
+                    parse_cluster_cidrs("10.244.0.0/22", MASKS).unwrap().into();
                 let reservations: Arc<SharedAllocator> = Arc::default();
                 for (node, succeeds) in [("a", false), ("a", false), ("b", true)] {
                     let key = ObjectKey::new("", node);
@@ -325,10 +326,13 @@ mod tests {
         let invalid = ["10.0.0.0/25", "fd00::/47", "", "10.0.0.0/16,", "10.0.0.0/16,10.1.0.0/16"];
         for cidrs in invalid {
             assert!(
-                networks(cidrs, MASKS).unwrap_err().to_string().contains("--cluster-cidr"),
+                parse_cluster_cidrs(cidrs, MASKS)
+                    .unwrap_err()
+                    .to_string()
+                    .contains("--cluster-cidr"),
                 "{cidrs}"
             );
         }
-        assert!(networks("fd00::/56,10.0.0.0/16", MASKS).is_ok());
+        assert!(parse_cluster_cidrs("fd00::/56,10.0.0.0/16", MASKS).is_ok());
     }
 }

@@ -17,8 +17,7 @@ pub fn controllers() -> Vec<Controller> {
 
 /// The names of the identities that the controllers use. A name may occur more than once.
 #[must_use]
-#[deprecated(note = "names=>identity_names")]
-pub fn names() -> Vec<&'static str> {
+pub fn identity_names() -> Vec<&'static str> {
     table().into_iter().map(|(name, _)| name).chain([service_account::ROOT_CA_PUBLISHER]).collect()
 }
 

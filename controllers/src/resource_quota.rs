@@ -14,7 +14,7 @@ use std::{
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use kontiki_api::{
-    quota::{self, Evaluator, ExtendedResources, List},
+    quota::{self, Evaluator, ExtendedResources, ResourceList},
     registry,
     resources::{
         DEVICE_CLASSES, PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS,
@@ -119,7 +119,7 @@ fn enqueue_on_released_usage(context: &Arc<Context>, queue: &run::Queue) {
         let name = (kind.group.to_owned(), kind.plural.to_owned());
         let quotas = context.quotas.in_namespace(namespace);
         let affected = quotas.iter().filter(|quota| {
-            counted_resources(&List::parse(quota.spec.hard.as_ref())).contains(&name)
+            counted_resources(&ResourceList::parse(quota.spec.hard.as_ref())).contains(&name)
         });
         affected.for_each(|quota| queue.add_after(quota.metadata.key(), delay));
     });
@@ -185,15 +185,15 @@ async fn recount(client: &Client, key: &ObjectKey) -> Result<(), Error> {
         Err(error) if error.is_not_found() => return Ok(()),
         result => result?,
     };
-    let hard = List::parse(quota.pointer("/spec/hard"));
+    let hard = ResourceList::parse(quota.pointer("/spec/hard"));
     let counted = counted_resources(&hard);
-    let mut total = List::default();
+    let mut total = ResourceList::default();
     for (group, plural) in &counted {
         let mut evaluator = Evaluator::new(group, plural);
         let extended;
-        if evaluator.is_of_claims() {
+        if evaluator.is_for_resource_claims() {
             extended = extended_resources(client, &key.namespace).await?;
-            evaluator = evaluator.with(&extended);
+            evaluator = evaluator.with_extended_resources(&extended);
         }
         let now = Timestamp::now();
         let charge =
@@ -201,7 +201,7 @@ async fn recount(client: &Client, key: &ObjectKey) -> Result<(), Error> {
         for_each_object(client, group, plural, &key.namespace, charge).await?;
     }
     let measured = |name: &str| {
-        counted.iter().any(|(group, plural)| Evaluator::new(group, plural).measures(name))
+        counted.iter().any(|(group, plural)| Evaluator::new(group, plural).tracks(name))
     };
     if let Some(status) = quota::quota_status(&quota, &total, measured) {
         quota["status"] = status;
@@ -215,7 +215,7 @@ async fn extended_resources(client: &Client, namespace: &str) -> Result<Extended
     let params = ListParams::default();
     let classes = client.list::<Value>(DEVICE_CLASSES, "", &params).await?;
     let claims = client.list::<Value>(RESOURCE_CLAIMS, namespace, &params).await?;
-    let has_generated = claims.items.iter().any(|claim| quota::made_for(claim).is_some());
+    let has_generated = claims.items.iter().any(|claim| quota::owning_pod(claim).is_some());
     let pods = if has_generated {
         client.list::<Value>(PODS, namespace, &params).await?.items
     } else {
@@ -225,17 +225,17 @@ async fn extended_resources(client: &Client, namespace: &str) -> Result<Extended
 }
 
 /// The resources, as group and plural, whose objects count towards these hard limits.
-fn counted_resources(hard: &List) -> BTreeSet<(String, String)> {
+fn counted_resources(hard: &ResourceList) -> BTreeSet<(String, String)> {
     let mut resources = BTreeSet::new();
     for name in hard.0.keys() {
         for (group, plural) in SPECIALLY_NAMED_RESOURCES {
-            if Evaluator::new(group, plural).measures(name) {
+            if Evaluator::new(group, plural).tracks(name) {
                 resources.insert((group.to_owned(), plural.to_owned()));
             }
         }
         let path = name.strip_prefix("count/").unwrap_or(name);
         let (plural, group) = path.split_once('.').unwrap_or((path, ""));
-        if Evaluator::new(group, plural).measures(name) {
+        if Evaluator::new(group, plural).tracks(name) {
             resources.insert((group.to_owned(), plural.to_owned()));
         }
     }
@@ -434,7 +434,7 @@ mod tests {
             "count/pods": "6",
             "nothing": "7",
         });
-        let actual = counted_resources(&List::parse(Some(&hard)));
+        let actual = counted_resources(&ResourceList::parse(Some(&hard)));
         let actual: Vec<String> =
             actual.iter().map(|(group, plural)| format!("{group}/{plural}")).collect();
         assert_eq!(

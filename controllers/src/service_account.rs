@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures::future::BoxFuture;
 use kontiki_api::resources::{CONFIG_MAPS, SERVICE_ACCOUNTS};
 use kontiki_client::{Error, Patch, reflector::ObjectKey};
-use kontiki_host::reload::POLL;
+use kontiki_host::reload::RELOAD_POLL_INTERVAL;
 use serde::Deserialize;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -52,8 +52,11 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     context.service_accounts.on_old_and_new(move |service_account| {
         service_account_queue.add(ObjectKey::new("", service_account.metadata.namespace.clone()))
     });
-    let republish =
-        enqueue_on_new_ca(Arc::clone(context), context.options.root_ca.now(), Arc::clone(&queue));
+    let republish = enqueue_on_new_ca(
+        Arc::clone(context),
+        context.options.root_ca.current(),
+        Arc::clone(&queue),
+    );
     tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));
     context.config_maps.on_old_and_new(move |config_map| {
         config_map_queue.add(ObjectKey::new("", config_map.metadata.namespace.clone()))
@@ -64,8 +67,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
 /// Enqueues every namespace whenever the CA file changes.
 async fn enqueue_on_new_ca(context: Arc<Context>, mut published: Arc<String>, queue: run::Queue) {
     loop {
-        tokio::time::sleep(POLL).await;
-        let current = context.options.root_ca.now();
+        tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
+        let current = context.options.root_ca.current();
         if current != published {
             published = current;
             context

@@ -23,7 +23,7 @@ use crate::{
     Options,
     context::{self, Controller, ControllerContext},
     metrics,
-    node_lifecycle::Rates,
+    node_lifecycle::EvictionRates,
     run,
 };
 
@@ -44,7 +44,7 @@ pub async fn run_until_metrics_match(
 ) -> String {
     let mut registry = Registry::default();
     metrics::register(&mut registry);
-    let exposition = || kontiki_metrics::text(&registry).unwrap_or_default();
+    let exposition = || kontiki_metrics::encode_registry(&registry).unwrap_or_default();
     let value = |exposition: &str, name: &str| {
         exposition
             .lines()
@@ -192,11 +192,11 @@ fn options(api: Arc<FakeApiServer>) -> Options {
         identity: "test".to_owned(),
         root_ca: Arc::new(kontiki_host::reload::Reloading::fixed(String::new())),
         signers: crate::certificates::Signers::default(),
-        pod_networks: Vec::new(),
+        cluster_cidrs: Vec::new(),
         legacy_token_clean_up_period: Duration::ZERO,
         vertical_autoscaler: None,
         node_monitor_grace_period: Duration::ZERO,
-        eviction_rates: Rates::default(),
+        eviction_rates: EvictionRates::default(),
         failover_after: crate::failover::Delay::default(),
         ingress: true,
     }

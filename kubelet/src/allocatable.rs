@@ -41,8 +41,8 @@ impl Reserved {
             .ok_or(ReservationError::InvalidQuantity)?;
         let (total, added) = match resource {
             "cpu" => (&mut self.cpu_millis, amount.milli()),
-            "memory" => (&mut self.memory_bytes, amount.whole()),
-            "ephemeral-storage" => (&mut self.ephemeral_storage_bytes, amount.whole()),
+            "memory" => (&mut self.memory_bytes, amount.value()),
+            "ephemeral-storage" => (&mut self.ephemeral_storage_bytes, amount.value()),
             _ => return Err(ReservationError::UnsupportedResource),
         };
         *total = total.saturating_add(added.unsigned_abs());
@@ -65,8 +65,9 @@ impl Reserved {
 #[must_use]
 pub fn allocatable(capacity: &Capacity, reserved: &[Reserved], hard: &Thresholds) -> Capacity {
     let subtract = |total: u64, amount: fn(&Reserved) -> u64, signal: Option<Signal>| {
-        let threshold =
-            signal.and_then(|signal| hard.get(&signal)).map_or(0, |threshold| threshold.of(total));
+        let threshold = signal
+            .and_then(|signal| hard.get(&signal))
+            .map_or(0, |threshold| threshold.to_absolute(total));
         reserved.iter().map(amount).fold(total.saturating_sub(threshold), u64::saturating_sub)
     };
     Capacity {
@@ -108,7 +109,7 @@ mod tests {
             ephemeral_storage_bytes: 1000,
         };
         let hard = [
-            (Signal::Memory, ThresholdValue::Amount(1000)),
+            (Signal::Memory, ThresholdValue::Quantity(1000)),
             (Signal::NodeFs, ThresholdValue::PartsPerMillion(100_000)),
         ]
         .into();

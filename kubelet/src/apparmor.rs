@@ -33,8 +33,7 @@ pub(crate) fn is_enabled() -> bool {
 
 /// Why a container that requested `RuntimeDefault` started unconfined; `None` again once the
 /// profile is loaded.
-#[deprecated(note = "failure=>load_failure")]
-pub fn failure() -> Option<String> {
+pub fn load_failure() -> Option<String> {
     LOAD_FAILURE.lock().clone()
 }
 

@@ -25,12 +25,12 @@ use crate::{
         self, SoftThreshold,
         thresholds::{self, Signal, Thresholds},
     },
-    images::{PULLS_AT_ONCE, gc, verification::Verification},
+    images::{DEFAULT_PARALLEL_PULLS, gc, verification::Verification},
     log_rotation::Policy,
     pods::backoff,
     runtime::cri::Endpoint,
-    shutdown::Period,
-    topology_manager::{Rules, numa::Amounts},
+    shutdown::PriorityGracePeriod,
+    topology_manager::{Config, numa::Amounts},
 };
 
 const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
@@ -40,17 +40,13 @@ const KIND: &str = "KubeletConfiguration";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// Container log rotation policy.
-    #[deprecated(note = "logs=>log_rotation")]
-    pub logs: Policy,
+    pub log_rotation: Policy,
     /// Interval between log rotation checks.
-    #[deprecated(note = "logs_period=>log_monitor_interval")]
-    pub logs_period: Duration,
+    pub log_monitor_interval: Duration,
     /// Whether `/logs/` serves the node's log files.
-    #[deprecated(note = "system_logs=>enable_system_log_handler")]
-    pub system_logs: bool,
+    pub enable_system_log_handler: bool,
     /// Whether `/logs/` supports queries by service name.
-    #[deprecated(note = "log_query=>enable_system_log_query")]
-    pub log_query: bool,
+    pub enable_system_log_query: bool,
     /// Whether containers without a seccomp profile use `RuntimeDefault`.
     pub seccomp_default: bool,
     /// The socket of a CRI runtime; `None` for the embedded runtime.
@@ -58,8 +54,7 @@ pub struct Configuration {
     /// The cgroup driver to use if the CRI runtime does not report one.
     pub cgroup_driver: Option<CgroupDriver>,
     /// Directory of static pod manifests.
-    #[deprecated(note = "static_pods=>static_pod_path")]
-    pub static_pods: Option<PathBuf>,
+    pub static_pod_path: Option<PathBuf>,
     /// Maximum number of pods on the node.
     pub pods_max: u64,
     /// PID limit per pod.
@@ -67,36 +62,28 @@ pub struct Configuration {
     /// CPU manager policy for exclusive CPUs.
     pub cpu_policy: cpu_manager::Policy,
     /// Topology manager policy for NUMA alignment.
-    #[deprecated(note = "placement=>topology_manager")]
-    pub placement: Rules,
+    pub topology_manager: Config,
     /// Reserved memory by NUMA node; `None` unless the memory manager policy is `Static`.
-    #[deprecated(note = "memory_of_nodes=>reserved_memory")]
-    pub memory_of_nodes: Option<BTreeMap<u32, Amounts>>,
+    pub reserved_memory: Option<BTreeMap<u32, Amounts>>,
     /// Whether Burstable pods may use the machine's swap space.
     pub limited_swap: bool,
     /// `singleProcessOOMKill`: whether an OOM kill hits one process instead of the whole container.
-    #[deprecated(note = "kills_singly=>single_process_oom_kill")]
-    pub kills_singly: bool,
+    pub single_process_oom_kill: bool,
     /// `protectKernelDefaults`: whether to fail on unexpected kernel settings instead of changing
     /// them.
-    #[deprecated(note = "protects_kernel=>protect_kernel_defaults")]
-    pub protects_kernel: bool,
+    pub protect_kernel_defaults: bool,
     /// `kubeReserved` and `systemReserved`.
     pub reserved: [Reserved; 2],
     /// Node-pressure eviction policy.
     pub eviction: eviction::Policy,
     /// Image garbage collection policy.
-    #[deprecated(note = "images=>image_gc")]
-    pub images: gc::Policy,
+    pub image_gc: gc::Policy,
     /// Maximum number of parallel image pulls.
-    #[deprecated(note = "pulls_max=>max_parallel_image_pulls")]
-    pub pulls_max: usize,
+    pub max_parallel_image_pulls: usize,
     /// Selects the images for which a pod's pull credentials are verified.
-    #[deprecated(note = "verification=>pull_verification")]
-    pub verification: Verification,
+    pub pull_verification: Verification,
     /// Maximum CrashLoopBackOff delay.
-    #[deprecated(note = "restart_wait_max=>max_container_restart_period")]
-    pub restart_wait_max: Duration,
+    pub max_container_restart_period: Duration,
     /// Unsafe sysctls that pods may set. A trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
     /// `clusterDNS`: nameservers that pods use instead of the built-in DNS server.
@@ -110,53 +97,52 @@ pub struct Configuration {
     /// CA for client certificates of the kubelet API.
     pub client_ca: Option<PathBuf>,
     /// Grace periods for graceful node shutdown, lowest priority first; empty if it is disabled.
-    #[deprecated(note = "shutdown=>shutdown_periods")]
-    pub shutdown: Vec<Period>,
+    pub shutdown_periods: Vec<PriorityGracePeriod>,
 }
 
 impl Default for Configuration {
     fn default() -> Self {
         Self {
-            logs: Policy { bytes_max: Some(10 << 20), files_max: 5 },
-            logs_period: Duration::from_secs(10),
-            system_logs: true,
-            log_query: false,
+            log_rotation: Policy { bytes_max: Some(10 << 20), files_max: 5 },
+            log_monitor_interval: Duration::from_secs(10),
+            enable_system_log_handler: true,
+            enable_system_log_query: false,
             seccomp_default: false,
             runtime_endpoint: None,
             cgroup_driver: None,
-            static_pods: None,
+            static_pod_path: None,
             pods_max: 110,
             pod_pids_max: None,
             cpu_policy: cpu_manager::Policy::default(),
-            placement: Rules::default(),
-            memory_of_nodes: None,
+            topology_manager: Config::default(),
+            reserved_memory: None,
             limited_swap: false,
-            kills_singly: false,
-            protects_kernel: false,
+            single_process_oom_kill: false,
+            protect_kernel_defaults: false,
             reserved: Default::default(),
             eviction: eviction::Policy {
                 hard: default_thresholds(),
                 soft: BTreeMap::new(),
-                reclaim: Thresholds::new(),
-                grace_max: Duration::ZERO,
-                transition: Duration::from_secs(300),
+                minimum_reclaim: Thresholds::new(),
+                max_pod_grace_period: Duration::ZERO,
+                pressure_transition_period: Duration::from_secs(300),
             },
-            images: gc::Policy {
-                high: 85,
-                low: 80,
+            image_gc: gc::Policy {
+                high_threshold_percent: 85,
+                low_threshold_percent: 80,
                 age_min: Duration::from_secs(120),
                 age_max: None,
             },
-            pulls_max: PULLS_AT_ONCE,
-            verification: Verification::default(),
-            restart_wait_max: backoff::DEFAULT.max,
+            max_parallel_image_pulls: DEFAULT_PARALLEL_PULLS,
+            pull_verification: Verification::default(),
+            max_container_restart_period: backoff::DEFAULT.max,
             unsafe_sysctls: Vec::new(),
             dns_servers: Vec::new(),
             cluster_domain: None,
             provider_id: None,
             resolv_conf: None,
             client_ca: None,
-            shutdown: Vec::new(),
+            shutdown_periods: Vec::new(),
         }
     }
 }
@@ -280,8 +266,7 @@ impl ValidationErrors {
     }
 
     /// Parses a Go duration, such as `1m30s`.
-    #[deprecated(note = "duration=>parse_duration")]
-    fn duration(&mut self, field: &str, text: &str) -> Option<Duration> {
+    fn parse_duration(&mut self, field: &str, text: &str) -> Option<Duration> {
         let parsed = fixed_fields::parse_duration(text);
         if parsed.is_none() {
             self.add(field, text, "must be a duration with a unit, such as 30s");
@@ -290,9 +275,13 @@ impl ValidationErrors {
     }
 
     /// Parses a duration for which zero means `default`, as for non-pointer fields in Go.
-    #[deprecated(note = "duration_or=>parse_duration_or")]
-    fn duration_or(&mut self, field: &str, text: Option<&String>, default: Duration) -> Duration {
-        text.and_then(|text| self.duration(field, text))
+    fn parse_duration_or(
+        &mut self,
+        field: &str,
+        text: Option<&String>,
+        default: Duration,
+    ) -> Duration {
+        text.and_then(|text| self.parse_duration(field, text))
             .filter(|duration| !duration.is_zero())
             .unwrap_or(default)
     }
@@ -310,8 +299,8 @@ impl Configuration {
         let file: Option<File> =
             kontiki_yaml::from_slice_strict(text.as_bytes()).map_err(Error::Format)?;
         let mut errors = ValidationErrors::default();
-        let configuration =
-            Self { seccomp_default, ..Self::default() }.with(file.unwrap_or_default(), &mut errors);
+        let configuration = Self { seccomp_default, ..Self::default() }
+            .apply_file(file.unwrap_or_default(), &mut errors);
         let fields: Option<serde_norway::Mapping> =
             kontiki_yaml::from_slice(text.as_bytes()).map_err(Error::Format)?;
         let implemented = serde_norway::to_value(File::default())
@@ -322,8 +311,7 @@ impl Configuration {
         if errors.0.is_empty() { Ok(configuration) } else { Err(Error::Values(errors.0)) }
     }
 
-    #[deprecated(note = "with=>apply_file")]
-    fn with(mut self, file: File, errors: &mut ValidationErrors) -> Self {
+    fn apply_file(mut self, file: File, errors: &mut ValidationErrors) -> Self {
         for (field, actual, supported) in
             [("apiVersion", &file.api_version, API_VERSION), ("kind", &file.kind, KIND)]
         {
@@ -334,29 +322,32 @@ impl Configuration {
         if let Some(size) = &file.container_log_max_size {
             match size.parse::<Quantity>() {
                 // As in Kubernetes, a negative size disables the limit.
-                Ok(size) => self.logs.bytes_max = u64::try_from(size.whole()).ok(),
+                Ok(size) => self.log_rotation.bytes_max = u64::try_from(size.value()).ok(),
                 Err(_) => errors.add("containerLogMaxSize", size, "not a quantity"),
             }
         }
         if let Some(files) = file.container_log_max_files {
             match usize::try_from(files) {
-                Ok(files) if files > 1 => self.logs.files_max = files,
+                Ok(files) if files > 1 => self.log_rotation.files_max = files,
                 _ => errors.add("containerLogMaxFiles", files, "must be greater than 1"),
             }
         }
         if let Some(period) = &file.container_log_monitor_interval {
-            match errors.duration("containerLogMonitorInterval", period) {
+            match errors.parse_duration("containerLogMonitorInterval", period) {
                 Some(period) if period < Duration::from_secs(3) => {
                     errors.add("containerLogMonitorInterval", period, "must be at least 3 seconds");
                 }
-                Some(period) => self.logs_period = period,
+                Some(period) => self.log_monitor_interval = period,
                 None => {}
             }
         }
-        self.system_logs = file.enable_system_log_handler.unwrap_or(self.system_logs);
-        self.log_query = file.enable_system_log_query.unwrap_or(self.log_query);
+        self.enable_system_log_handler =
+            file.enable_system_log_handler.unwrap_or(self.enable_system_log_handler);
+        self.enable_system_log_query =
+            file.enable_system_log_query.unwrap_or(self.enable_system_log_query);
         self.seccomp_default = file.seccomp_default.unwrap_or(self.seccomp_default);
-        self.static_pods = file.static_pod_path.clone().filter(|path| !path.as_os_str().is_empty());
+        self.static_pod_path =
+            file.static_pod_path.clone().filter(|path| !path.as_os_str().is_empty());
         self.pods_max = file.max_pods.filter(|limit| *limit > 0).map_or(self.pods_max, u64::from);
         self.pod_pids_max = file.pod_pids_limit.filter(|limit| *limit > 0);
         self.reserved =
@@ -365,22 +356,22 @@ impl Configuration {
         self.apply_runtime(&file, errors);
         self.apply_eviction(&file, errors);
         self.apply_resource_managers(&file, errors);
-        self.kills_singly = file.single_process_oom_kill.unwrap_or_default();
-        self.protects_kernel = file.protect_kernel_defaults;
+        self.single_process_oom_kill = file.single_process_oom_kill.unwrap_or_default();
+        self.protect_kernel_defaults = file.protect_kernel_defaults;
         match file.memory_swap.swap_behavior.as_deref().unwrap_or_default() {
             "" | "NoSwap" => {}
             "LimitedSwap" => self.limited_swap = true,
             other => errors.add("memorySwap.swapBehavior", other, "must be NoSwap or LimitedSwap"),
         }
         self.apply_images(&file, errors);
-        self.shutdown = parse_shutdown_periods(&file, errors);
+        self.shutdown_periods = parse_shutdown_periods(&file, errors);
         if let Some(period) = &file.crash_loop_back_off.max_container_restart_period {
             let field = "crashLoopBackOff.maxContainerRestartPeriod";
-            match errors.duration(field, period) {
+            match errors.parse_duration(field, period) {
                 Some(max_period)
                     if (Duration::from_secs(1)..=backoff::DEFAULT.max).contains(&max_period) =>
                 {
-                    self.restart_wait_max = max_period;
+                    self.max_container_restart_period = max_period;
                 }
                 Some(_) => errors.add(field, period, "must be between 1s and 300s"),
                 None => {}
@@ -437,14 +428,15 @@ impl Configuration {
             .into_iter()
             .filter(|(_, text)| is_nonzero(text))
             .collect();
-        self.eviction.reclaim =
+        self.eviction.minimum_reclaim =
             parse_thresholds("evictionMinimumReclaim", &reclaim, Thresholds::new(), errors);
-        self.eviction.grace_max = Duration::from_secs(file.eviction_max_pod_grace_period.into());
+        self.eviction.max_pod_grace_period =
+            Duration::from_secs(file.eviction_max_pod_grace_period.into());
         let period = file.eviction_pressure_transition_period.as_ref();
-        self.eviction.transition = errors.duration_or(
+        self.eviction.pressure_transition_period = errors.parse_duration_or(
             "evictionPressureTransitionPeriod",
             period,
-            self.eviction.transition,
+            self.eviction.pressure_transition_period,
         );
     }
 }
@@ -500,7 +492,8 @@ fn parse_soft_thresholds(
         let name = signal.name();
         match file.eviction_soft_grace_period.get(name) {
             Some(text) => {
-                let grace = errors.duration(&format!("evictionSoftGracePeriod[{name}]"), text);
+                let grace =
+                    errors.parse_duration(&format!("evictionSoftGracePeriod[{name}]"), text);
                 soft.extend(grace.map(|grace_period| {
                     (signal, SoftThreshold { value: threshold, grace_period })
                 }));
@@ -518,9 +511,9 @@ fn parse_soft_thresholds(
     soft
 }
 
-fn parse_shutdown_periods(file: &File, errors: &mut ValidationErrors) -> Vec<Period> {
+fn parse_shutdown_periods(file: &File, errors: &mut ValidationErrors) -> Vec<PriorityGracePeriod> {
     let mut duration = |field, text: &Option<String>| {
-        text.as_ref().and_then(|text| errors.duration(field, text)).unwrap_or_default()
+        text.as_ref().and_then(|text| errors.parse_duration(field, text)).unwrap_or_default()
     };
     let total = duration("shutdownGracePeriod", &file.shutdown_grace_period);
     let critical =
@@ -544,11 +537,11 @@ fn parse_shutdown_periods(file: &File, errors: &mut ValidationErrors) -> Vec<Per
     if by_priority.is_empty() {
         return crate::shutdown::periods(total, critical);
     }
-    let period = |entry: &ShutdownGracePeriodByPodPriority| Period {
+    let period = |entry: &ShutdownGracePeriodByPodPriority| PriorityGracePeriod {
         priority: entry.priority,
         grace: Duration::from_secs(entry.shutdown_grace_period_seconds),
     };
-    let mut periods: Vec<Period> = by_priority.iter().map(period).collect();
+    let mut periods: Vec<PriorityGracePeriod> = by_priority.iter().map(period).collect();
     periods.sort_by_key(|period| period.priority);
     periods
 }

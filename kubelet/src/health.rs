@@ -60,8 +60,7 @@ pub struct Health {
 #[derive(Clone, Debug)]
 pub struct NodeHealth {
     /// Whether the kubelet has received its pods from a server.
-    #[deprecated(note = "has_pods=>pods_synced")]
-    pub has_pods: watch::Sender<bool>,
+    pub pods_synced: watch::Sender<bool>,
     /// Why the list of revoked certificates cannot be saved.
     pub revocations_error: watch::Sender<Option<String>>,
     current: watch::Sender<Health>,
@@ -72,7 +71,7 @@ pub struct NodeHealth {
 impl Default for NodeHealth {
     fn default() -> Self {
         Self {
-            has_pods: watch::Sender::default(),
+            pods_synced: watch::Sender::default(),
             revocations_error: watch::Sender::default(),
             current: watch::Sender::new(Health::default()),
             reported: watch::Sender::new(Health::default()),
@@ -92,8 +91,7 @@ impl NodeHealth {
     }
 
     /// Marks the node as shutting down.
-    #[deprecated(note = "shut_down=>set_shutting_down")]
-    pub fn shut_down(&self) {
+    pub fn set_shutting_down(&self) {
         self.current.send_modify(|health| health.shutting_down = true);
     }
 
@@ -123,8 +121,7 @@ impl NodeHealth {
     }
 
     /// Adds a volume to the volumes in use, or removes it.
-    #[deprecated(note = "use_volume=>set_volume_in_use")]
-    pub fn use_volume(&self, name: &str, is_used: bool) {
+    pub fn set_volume_in_use(&self, name: &str, is_used: bool) {
         self.current.send_if_modified(|health| {
             if is_used {
                 health.volumes_in_use.insert(name.to_owned())
@@ -149,8 +146,7 @@ impl NodeHealth {
     }
 
     /// Waits up to `timeout` for the current state to be reported to the API server.
-    #[deprecated(note = "until_reported=>wait_until_reported")]
-    pub async fn until_reported(&self, timeout: Duration) {
+    pub async fn wait_until_reported(&self, timeout: Duration) {
         let mut receiver = self.reported.subscribe();
         let is_reported = receiver.wait_for(|receiver| *receiver == *self.current.borrow());
         // Proceed on timeout: the API server may be unreachable.

@@ -49,7 +49,7 @@ use futures::future::BoxFuture;
 use kontiki_client::events::Recorder;
 use tokio_util::sync::CancellationToken;
 
-pub use self::options::{AdmitPorts, Certificate, Error, Isolate, Options};
+pub use self::options::{CertificateSource, Error, HostPortHook, NetworkPolicyHook, Options};
 pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
 use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
 
@@ -59,7 +59,7 @@ pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Re
 }
 
 async fn run_components(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
-    kernel::configure(options.configuration.protects_kernel).map_err(Error::Kernel)?;
+    kernel::configure(options.configuration.protect_kernel_defaults).map_err(Error::Kernel)?;
     options.runtime = Arc::new(Instrumented(options.runtime));
     options.images = Arc::new(Instrumented(options.images));
     options.cgroups = Arc::new(Instrumented(options.cgroups));
@@ -94,10 +94,11 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
     let memory = topology_manager::memory::MemoryManager::new(
         &options.root,
         &numa_nodes,
-        configuration.memory_of_nodes.as_ref(),
+        configuration.reserved_memory.as_ref(),
     );
-    let topology = topology_manager::TopologyManager::new(configuration.placement, numa_nodes)
-        .map_err(Error::TopologyManager)?;
+    let topology =
+        topology_manager::TopologyManager::new(configuration.topology_manager, numa_nodes)
+            .map_err(Error::TopologyManager)?;
     let resource_managers = pods::ResourceManagers {
         csi: Arc::clone(&csi),
         devices: Arc::clone(&devices),
@@ -108,7 +109,7 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
     };
     let access = images::access::ImageAccess::open(
         &options.root,
-        options.configuration.verification.clone(),
+        options.configuration.pull_verification.clone(),
     )
     .map_err(Error::ImageAccess)?;
     let manager = pods::Manager::start(
@@ -133,7 +134,7 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
     };
     let handle_shutdown = async {
         tokio::select! {
-            () = options.machine_stops.cancelled() => shutdown::run(&options, &health, &handle, &recorder).await,
+            () = options.node_shutdown.cancelled() => shutdown::run(&options, &health, &handle, &recorder).await,
             () = shutdown::control::serve(&options, &health, &handle, &recorder) => {}
             () = cancel.cancelled() => {}
         }

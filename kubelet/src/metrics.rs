@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kontiki_metrics::{BareCounter, histograms, usual};
+use kontiki_metrics::{BareCounter, default_histogram, histogram_family};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -118,33 +118,33 @@ static OPERATIONS: LazyLock<Family<OperationLabels, Counter>> = LazyLock::new(Fa
 static OPERATION_ERRORS: LazyLock<Family<OperationLabels, Counter>> =
     LazyLock::new(Family::default);
 static OPERATION_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
-    LazyLock::new(|| histograms(runtime_histogram));
+    LazyLock::new(|| histogram_family(runtime_histogram));
 static SANDBOX_SECONDS: LazyLock<Family<HandlerLabels, Histogram>> =
-    LazyLock::new(|| histograms(usual));
+    LazyLock::new(|| histogram_family(default_histogram));
 static SANDBOX_ERRORS: LazyLock<Family<HandlerLabels, Counter>> = LazyLock::new(Family::default);
 static WORKER_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
-    LazyLock::new(|| histograms(usual));
+    LazyLock::new(|| histogram_family(default_histogram));
 static START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_histogram);
 static TOTAL_START_SECONDS: LazyLock<Histogram> = LazyLock::new(start_histogram);
 static PULL_SECONDS: LazyLock<Family<ImageSizeLabels, Histogram>> =
-    LazyLock::new(|| histograms(pull_histogram));
+    LazyLock::new(|| histogram_family(pull_histogram));
 static EVICTIONS: LazyLock<Family<EvictionLabels, BareCounter>> = LazyLock::new(Family::default);
 static REJECTIONS: LazyLock<Family<RejectionLabels, Counter>> = LazyLock::new(Family::default);
 static STORAGE_SECONDS: LazyLock<Family<StorageOperationLabels, Histogram>> =
-    LazyLock::new(|| histograms(storage_histogram));
+    LazyLock::new(|| histogram_family(storage_histogram));
 static STORAGE_ERRORS: LazyLock<Family<StorageErrorLabels, Counter>> =
     LazyLock::new(Family::default);
 static CGROUP_SECONDS: LazyLock<Family<OperationLabels, Histogram>> =
-    LazyLock::new(|| histograms(usual));
-static RELIST_SECONDS: LazyLock<Histogram> = LazyLock::new(usual);
-static RELIST_INTERVAL: LazyLock<Histogram> = LazyLock::new(usual);
+    LazyLock::new(|| histogram_family(default_histogram));
+static RELIST_SECONDS: LazyLock<Histogram> = LazyLock::new(default_histogram);
+static RELIST_INTERVAL: LazyLock<Histogram> = LazyLock::new(default_histogram);
 static RENEWAL_ERRORS: LazyLock<BareCounter> = LazyLock::new(BareCounter::default);
 static PROVIDER_SECONDS: LazyLock<Family<PluginLabels, Histogram>> =
-    LazyLock::new(|| histograms(usual));
+    LazyLock::new(|| histogram_family(default_histogram));
 static PROVIDER_ERRORS: LazyLock<Family<PluginLabels, Counter>> = LazyLock::new(Family::default);
 static PROBES: LazyLock<Family<ProbeLabels, Counter>> = LazyLock::new(Family::default);
 static PROBE_SECONDS: LazyLock<Family<ProbeDurationLabels, Histogram>> =
-    LazyLock::new(|| histograms(usual));
+    LazyLock::new(|| histogram_family(default_histogram));
 static POD_RESOURCES_REQUESTS: LazyLock<Family<ApiVersionLabels, Counter>> =
     LazyLock::new(Family::default);
 /// Request and error counters for each PodResources method.
@@ -286,14 +286,12 @@ pub fn time_relist() -> (Timer, Timer) {
 }
 
 /// Counts a failed renewal of the node's certificate.
-#[deprecated(note = "renewal_failed=>count_renewal_failure")]
-pub fn renewal_failed() {
+pub fn count_renewal_failure() {
     RENEWAL_ERRORS.inc();
 }
 
 /// Records a runtime operation.
-#[deprecated(note = "runtime_operation=>record_runtime_operation")]
-pub fn runtime_operation(operation_type: &'static str, failed: bool, duration: Duration) {
+pub fn record_runtime_operation(operation_type: &'static str, failed: bool, duration: Duration) {
     let labels = OperationLabels { operation_type };
     OPERATIONS.get_or_create(&labels).inc();
     OPERATION_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
@@ -302,8 +300,7 @@ pub fn runtime_operation(operation_type: &'static str, failed: bool, duration: D
 }
 
 /// Records an attempt to create a sandbox.
-#[deprecated(note = "sandbox_run=>record_sandbox_run")]
-pub fn sandbox_run(runtime_handler: &str, failed: bool, duration: Duration) {
+pub fn record_sandbox_run(runtime_handler: &str, failed: bool, duration: Duration) {
     let labels = HandlerLabels { runtime_handler: runtime_handler.to_owned() };
     SANDBOX_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     if failed {
@@ -313,23 +310,20 @@ pub fn sandbox_run(runtime_handler: &str, failed: bool, duration: Duration) {
 
 /// Records a pod sync. The type is `create` for the first, `update` after a change, and `sync`
 /// otherwise.
-#[deprecated(note = "worked=>record_pod_sync")]
-pub fn worked(operation_type: &'static str, duration: Duration) {
+pub fn record_pod_sync(operation_type: &'static str, duration: Duration) {
     WORKER_SECONDS
         .get_or_create(&OperationLabels { operation_type })
         .observe(duration.as_secs_f64());
 }
 
 /// Records a pod's startup latency, both since the kubelet first saw it and since its creation.
-#[deprecated(note = "pod_started=>record_pod_start")]
-pub fn pod_started(since_seen: Duration, since_created: Duration) {
+pub fn record_pod_start(since_seen: Duration, since_created: Duration) {
     START_SECONDS.observe(since_seen.as_secs_f64());
     TOTAL_START_SECONDS.observe(since_created.as_secs_f64());
 }
 
 /// Records an image pull.
-#[deprecated(note = "image_pulled=>record_image_pull")]
-pub fn image_pulled(bytes: u64, duration: Duration) {
+pub fn record_image_pull(bytes: u64, duration: Duration) {
     const MEGABYTE: u64 = 1 << 20;
     let image_size_in_bytes = match bytes / MEGABYTE {
         0..10 => "0-10MB",
@@ -351,8 +345,7 @@ pub fn image_pulled(bytes: u64, duration: Duration) {
 }
 
 /// Records a credential provider call.
-#[deprecated(note = "credential_provider_call=>record_credential_provider_call")]
-pub fn credential_provider_call(plugin: &str, failed: bool, duration: Duration) {
+pub fn record_credential_provider_call(plugin: &str, failed: bool, duration: Duration) {
     let labels = PluginLabels { plugin_name: plugin.to_owned() };
     PROVIDER_SECONDS.get_or_create(&labels).observe(duration.as_secs_f64());
     if failed {
@@ -361,20 +354,17 @@ pub fn credential_provider_call(plugin: &str, failed: bool, duration: Duration) 
 }
 
 /// Counts an eviction caused by `signal`.
-#[deprecated(note = "evicted=>count_eviction")]
-pub fn evicted(signal: &str) {
+pub fn count_eviction(signal: &str) {
     EVICTIONS.get_or_create(&EvictionLabels { eviction_signal: signal.to_owned() }).inc();
 }
 
 /// Counts a pod rejected at admission.
-#[deprecated(note = "rejected=>count_admission_rejection")]
-pub fn rejected(reason: &str) {
+pub fn count_admission_rejection(reason: &str) {
     REJECTIONS.get_or_create(&RejectionLabels { reason: reason.to_owned() }).inc();
 }
 
 /// Counts a request to the PodResources API.
-#[deprecated(note = "pod_resources_request=>count_pod_resources_request")]
-pub fn pod_resources_request(call: &str, failed: bool) {
+pub fn count_pod_resources_request(call: &str, failed: bool) {
     let labels = ApiVersionLabels { server_api_version: "v1" };
     POD_RESOURCES_REQUESTS.get_or_create(&labels).inc();
     let failure = failed.then(|| format!("errors_{call}"));
@@ -386,8 +376,7 @@ pub fn pod_resources_request(call: &str, failed: bool) {
 }
 
 /// Records an attempt to mount a volume.
-#[deprecated(note = "mounted=>record_volume_mount")]
-pub fn mounted(volume_plugin: &str, failed: bool, duration: Duration) {
+pub fn record_volume_mount(volume_plugin: &str, failed: bool, duration: Duration) {
     let labels = StorageErrorLabels {
         operation_name: "volume_mount",
         volume_plugin: volume_plugin.to_owned(),
@@ -405,8 +394,7 @@ pub fn mounted(volume_plugin: &str, failed: bool, duration: Duration) {
 }
 
 /// Records a probe result.
-#[deprecated(note = "probed=>record_probe")]
-pub fn probed(labels: &ProbeLabels, duration: Duration) {
+pub fn record_probe(labels: &ProbeLabels, duration: Duration) {
     PROBES.get_or_create(labels).inc();
     // Kubernetes does not record the duration of failed probes.
     if labels.result == "successful" {
@@ -417,8 +405,7 @@ pub fn probed(labels: &ProbeLabels, duration: Duration) {
 }
 
 /// Removes the probe metrics of a container that is gone.
-#[deprecated(note = "forget_probes=>remove_probe_metrics")]
-pub fn forget_probes(labels: &ProbeLabels) {
+pub fn remove_probe_metrics(labels: &ProbeLabels) {
     for probe_type in ["Liveness", "Readiness", "Startup"] {
         for result in ["successful", "failed"] {
             PROBES.remove(&ProbeLabels { probe_type, result, ..labels.clone() });
@@ -447,13 +434,13 @@ mod tests {
             probe_type: "Liveness",
             result: "successful",
         };
-        probed(&labels, Duration::from_secs(1));
-        probed(&ProbeLabels { result: "failed", ..labels.clone() }, Duration::from_secs(1));
+        record_probe(&labels, Duration::from_secs(1));
+        record_probe(&ProbeLabels { result: "failed", ..labels.clone() }, Duration::from_secs(1));
         let sum = "prober_probe_duration_seconds_sum{probe_type=\"Liveness\",container=\"timed\",\
                    pod=\"p\",namespace=\"n\"} 1.0";
-        let exposition = || kontiki_metrics::text(&registry).unwrap();
+        let exposition = || kontiki_metrics::encode_registry(&registry).unwrap();
         assert!(exposition().contains(sum), "{}", exposition());
-        forget_probes(&labels);
+        remove_probe_metrics(&labels);
         assert!(!exposition().contains("timed"), "{}", exposition());
     }
 }

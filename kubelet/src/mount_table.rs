@@ -20,14 +20,12 @@ const FIXED_FIELDS: usize = 6;
 pub struct MountInfo {
     pub id: u64,
     /// The ID of the mount that contains the mount point.
-    #[deprecated(note = "parent=>parent_id")]
-    pub parent: u64,
+    pub parent_id: u64,
     /// `MAJOR:MINOR` of the file system.
     pub device: String,
     /// The directory of the file system that is mounted.
     pub root: PathBuf,
-    #[deprecated(note = "point=>mount_point")]
-    pub point: PathBuf,
+    pub mount_point: PathBuf,
     /// Comma-separated options of this mount, such as `noexec`.
     pub options: String,
     pub fs_type: String,
@@ -45,16 +43,15 @@ pub fn read() -> io::Result<Vec<MountInfo>> {
 /// Whether `path`, which must be absolute and without symbolic links, is a mount point. Does not
 /// access the path.
 pub fn is_mount_point(path: &Path) -> io::Result<bool> {
-    Ok(read()?.iter().any(|mount| mount.point == path))
+    Ok(read()?.iter().any(|mount| mount.mount_point == path))
 }
 
 /// Returns the mount points at or below `directory`, outer ones first, with stacked mounts
 /// repeated.
-#[deprecated(note = "points_below=>mount_points_below")]
-pub fn points_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn mount_points_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut points: Vec<_> = read()?
         .into_iter()
-        .map(|mount| mount.point)
+        .map(|mount| mount.mount_point)
         .filter(|point| point.starts_with(directory))
         .collect();
     points.sort();
@@ -78,10 +75,10 @@ fn parse_line(line: &[u8]) -> Option<MountInfo> {
         FIXED_FIELDS + fields.iter().skip(FIXED_FIELDS).position(|field| *field == b"-")?;
     Some(MountInfo {
         id: text(0)?.parse().ok()?,
-        parent: text(1)?.parse().ok()?,
+        parent_id: text(1)?.parse().ok()?,
         device: text(2)?,
         root: path(3)?,
-        point: path(4)?,
+        mount_point: path(4)?,
         options: text(5)?,
         fs_type: text(separator + 1)?,
         super_options: text(separator + 3).unwrap_or_default(),
@@ -124,7 +121,7 @@ mod tests {
         let mounts = parse(table);
         assert_eq!(mounts.len(), 2);
         assert_eq!(mounts[0].root, Path::new("/a b"));
-        assert_eq!(mounts[0].point.as_os_str().as_bytes(), b"/m/ - \t\n\\040\xff");
+        assert_eq!(mounts[0].mount_point.as_os_str().as_bytes(), b"/m/ - \t\n\\040\xff");
         assert_eq!([&mounts[0].fs_type, &mounts[0].super_options], ["ext4", "rw,data=x"]);
         assert_eq!(
             [&mounts[1].options, &mounts[1].fs_type, &mounts[1].super_options],

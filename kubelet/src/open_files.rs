@@ -22,20 +22,17 @@ pub fn raise() -> io::Result<()> {
 
 /// The soft limit before [`raise`]. `None` if it was never raised or was unlimited.
 #[must_use]
-#[deprecated(note = "before=>original_soft_limit")]
-pub fn before() -> Option<u64> {
+pub fn original_soft_limit() -> Option<u64> {
     ORIGINAL_LIMIT.get()?.current
 }
 
 /// Sets this process's soft limit, which child processes inherit.
-#[deprecated(note = "lower=>set_soft_limit")]
-pub fn lower(limit: u64) -> io::Result<()> {
+pub fn set_soft_limit(limit: u64) -> io::Result<()> {
     Ok(setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..getrlimit(Resource::Nofile) })?)
 }
 
 /// Resets a child process to the limit from before [`raise`].
-#[deprecated(note = "give_back=>restore_for_child")]
-pub fn give_back(child: u32) -> io::Result<()> {
+pub fn restore_for_child(child: u32) -> io::Result<()> {
     let Some(original) = ORIGINAL_LIMIT.get() else { return Ok(()) };
     let Some(child) = i32::try_from(child).ok().and_then(Pid::from_raw) else { return Ok(()) };
     prlimit(Some(child), Resource::Nofile, *original)?;
@@ -55,7 +52,7 @@ mod tests {
     #[test]
     fn child_process_gets_the_original_limit() {
         let original = getrlimit(Resource::Nofile);
-        lower(100).unwrap();
+        set_soft_limit(100).unwrap();
         raise().unwrap();
         assert_eq!(getrlimit(Resource::Nofile).current, original.maximum);
         let script = "read line; ulimit -n";
@@ -65,7 +62,7 @@ mod tests {
             .stdout(Stdio::piped())
             .spawn();
         let mut child = child.unwrap();
-        give_back(child.id()).unwrap();
+        restore_for_child(child.id()).unwrap();
         child.stdin.take().unwrap().write_all(b"\n").unwrap();
         assert_eq!(child.wait_with_output().unwrap().stdout, b"100\n");
     }

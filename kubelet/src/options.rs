@@ -23,17 +23,14 @@ use crate::{
 
 /// Called with a pod and its addresses before its containers start. Waits a bounded time and
 /// returns whether the pod's NetworkPolicies are enforced.
-#[deprecated(note = "Isolate=>NetworkPolicyHook")]
-pub type Isolate = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
+pub type NetworkPolicyHook = Arc<dyn Fn(&Pod, &[IpAddr]) -> BoxFuture<'static, bool> + Send + Sync>;
 
 /// Called with a pod before its sandbox is created. Waits a bounded time, and fails if one of its
 /// host ports has another owner.
-#[deprecated(note = "AdmitPorts=>HostPortHook")]
-pub type AdmitPorts = Arc<dyn Fn(&Pod) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
+pub type HostPortHook = Arc<dyn Fn(&Pod) -> BoxFuture<'static, anyhow::Result<()>> + Send + Sync>;
 
 /// Returns the node's current certificate and key, so that rotation needs no restart.
-#[deprecated(note = "Certificate=>CertificateSource")]
-pub type Certificate = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
+pub type CertificateSource = Arc<dyn Fn() -> Arc<CertifiedKey> + Send + Sync>;
 
 /// The kubelet's settings and dependencies.
 #[derive(Clone)]
@@ -70,14 +67,13 @@ pub struct Options {
     /// The cluster's DNS domain.
     pub cluster_domain: String,
     /// The hook into the node's NetworkPolicy enforcement.
-    #[deprecated(note = "isolate=>wait_for_network_policies")]
-    pub isolate: Isolate,
+    pub wait_for_network_policies: NetworkPolicyHook,
     /// The hook into the node's record of port owners.
-    pub admit_ports: AdmitPorts,
+    pub admit_ports: HostPortHook,
     /// Where the kubelet's API listens.
     pub listen: SocketAddr,
     /// The serving certificate of the kubelet's API.
-    pub certificate: Certificate,
+    pub certificate: CertificateSource,
     /// The files of the node's certificate and the cluster's CA. Pods get new tokens when one
     /// changes, because a CA rotation also replaces the ServiceAccount key.
     pub credential_files: Vec<PathBuf>,
@@ -94,8 +90,7 @@ pub struct Options {
     /// The settings from the configuration file.
     pub configuration: Arc<Configuration>,
     /// Cancelled on node shutdown: pods terminate in order, then the kubelet exits.
-    #[deprecated(note = "machine_stops=>node_shutdown")]
-    pub machine_stops: CancellationToken,
+    pub node_shutdown: CancellationToken,
     /// Path of the socket of [`crate::shutdown::control`].
     pub shutdown_socket: PathBuf,
     /// Annotations with which the Node is registered.

@@ -41,13 +41,12 @@ struct Level {
     /// Subdirectories still to visit, in reverse order.
     pending: Vec<CString>,
     /// The offset at which to resume reading; `None` at the end.
-    #[deprecated(note = "next=>resume_offset")]
-    next: Option<i64>,
+    resume_offset: Option<i64>,
 }
 
 impl Level {
     fn new(directory: &OwnedFd) -> io::Result<Self> {
-        Ok(Self { file_id: file_id(directory)?, pending: Vec::new(), next: Some(0) })
+        Ok(Self { file_id: file_id(directory)?, pending: Vec::new(), resume_offset: Some(0) })
     }
 
     /// Reads from the offset `from`, visiting files and buffering up to `BATCH_SIZE`
@@ -55,7 +54,7 @@ impl Level {
     fn read(&mut self, directory: &OwnedFd, from: i64, visit: &mut Visit<'_>) -> io::Result<()> {
         let mut entries = Dir::read_from(directory)?;
         entries.seek(from)?;
-        self.next = None;
+        self.resume_offset = None;
         while let Some(entry) = entries.read() {
             let entry = entry?;
             let name = entry.file_name();
@@ -68,7 +67,7 @@ impl Level {
             }
             self.pending.push(name.to_owned());
             if self.pending.len() == BATCH_SIZE {
-                self.next = Some(entry.offset());
+                self.resume_offset = Some(entry.offset());
                 break;
             }
         }
@@ -81,12 +80,11 @@ impl Level {
 type Visit<'a> = dyn FnMut(BorrowedFd<'_>, &CStr, bool) -> io::Result<()> + 'a;
 
 /// Visits everything under a directory in post-order.
-#[deprecated(note = "below=>visit_post_order")]
-pub fn below(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
+pub fn visit_post_order(directory: &Path, visit: &mut Visit<'_>) -> io::Result<()> {
     let mut current = openat(CWD, directory, DIRECTORY_FLAGS, Mode::empty())?;
     let mut levels = vec![Level::new(&current)?];
     while let Some(level) = levels.last_mut() {
-        if let (true, Some(from)) = (level.pending.is_empty(), level.next) {
+        if let (true, Some(from)) = (level.pending.is_empty(), level.resume_offset) {
             level.read(&current, from, visit)?;
         } else if let Some(name) = level.pending.last() {
             match openat2(&current, name, DIRECTORY_FLAGS, Mode::empty(), ResolveFlags::NO_XDEV) {
@@ -137,7 +135,7 @@ pub fn remove(directory: &Path) -> io::Result<()> {
         }
     };
     for _ in 1..ROUNDS_MAX {
-        ignore_not_found(below(directory, &mut visit))?;
+        ignore_not_found(visit_post_order(directory, &mut visit))?;
         match fs::remove_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
             outcome => return ignore_not_found(outcome),

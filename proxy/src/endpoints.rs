@@ -5,8 +5,8 @@
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use crate::{
-    detector::Unreachable,
-    model::{Endpoint, Node, ServicePort, Slice},
+    detector::UnreachableNodes,
+    model::{Endpoint, EndpointSlice, Node, ServicePort},
 };
 
 /// Address and port of an endpoint.
@@ -21,8 +21,7 @@ pub enum Family {
 
 impl Family {
     #[must_use]
-    #[deprecated(note = "of=>from_address")]
-    pub fn of(address: &IpAddr) -> Self {
+    pub fn from_address(address: &IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
@@ -59,11 +58,11 @@ pub struct Endpoints {
 /// zone. If none is ready, selects the terminating endpoints that are still serving. Endpoints on
 /// `unreachable` nodes are omitted, unless no other endpoint can receive traffic.
 pub fn select<'a>(
-    slices: impl Iterator<Item = &'a Arc<Slice>>,
+    slices: impl Iterator<Item = &'a Arc<EndpointSlice>>,
     port: &ServicePort,
     family: Family,
     node: &Node,
-    unreachable: &Unreachable,
+    unreachable: &UnreachableNodes,
 ) -> Endpoints {
     select_including_headless(
         slices.filter(|slice| !slice.is_headless()),
@@ -76,11 +75,11 @@ pub fn select<'a>(
 
 /// Like [`select`], but also for a headless Service.
 pub(crate) fn select_including_headless<'a>(
-    slices: impl Iterator<Item = &'a Arc<Slice>>,
+    slices: impl Iterator<Item = &'a Arc<EndpointSlice>>,
     port: &ServicePort,
     family: Family,
     node: &Node,
-    unreachable: &Unreachable,
+    unreachable: &UnreachableNodes,
 ) -> Endpoints {
     let mut candidates: Vec<(&Endpoint, Target)> = Vec::new();
     for slice in slices.filter(|slice| slice.address_type == family.address_type()) {
@@ -96,7 +95,8 @@ pub(crate) fn select_including_headless<'a>(
             .endpoints
             .iter()
             .filter_map(|endpoint| Some((endpoint, (endpoint.address()?, target_port))));
-        candidates.extend(targets.filter(|(_, (address, _))| Family::of(address) == family));
+        candidates
+            .extend(targets.filter(|(_, (address, _))| Family::from_address(address) == family));
     }
     if candidates.iter().any(|(endpoint, _)| {
         (endpoint.is_ready() || endpoint.is_serving_terminating())
@@ -183,7 +183,8 @@ mod tests {
         .unwrap();
         let ports = json!([{"name": "http", "protocol": "TCP", "port": 8080}]);
         let slices = [Arc::new(slice("web", json!({"endpoints": endpoints, "ports": ports})))];
-        let selected = select(slices.iter(), &port, Family::V4, &node, &Unreachable::default());
+        let selected =
+            select(slices.iter(), &port, Family::V4, &node, &UnreachableNodes::default());
         let last_octets = |list: &[Target]| -> Vec<u8> {
             let last_octet =
                 |address: &IpAddr| address.to_string().rsplit('.').next().unwrap().parse().unwrap();
@@ -195,7 +196,7 @@ mod tests {
             "{endpoints}"
         );
         assert!(
-            select(slices.iter(), &port, Family::V6, &node, &Unreachable::default())
+            select(slices.iter(), &port, Family::V6, &node, &UnreachableNodes::default())
                 .cluster
                 .is_empty()
         );

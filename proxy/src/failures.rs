@@ -9,14 +9,11 @@ use crate::endpoints::Family;
 
 /// A networking component whose failures are tracked independently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[deprecated(note = "Part=>Component")]
-pub enum Part {
+pub enum Component {
     /// The static base rules of one IP family, which every Service depends on.
-    #[deprecated(note = "Base=>BaseRules")]
-    Base(Family),
+    BaseRules(Family),
     /// Individual Services that are skipped because the kernel rejects their rules.
-    #[deprecated(note = "Rejected=>RejectedServices")]
-    Rejected(Family),
+    RejectedServices(Family),
     /// The Service rules of one family.
     Services(Family),
     /// The NetworkPolicy rules.
@@ -32,19 +29,18 @@ pub enum Part {
     /// The file that records the owners of the node's ports.
     PortLedger,
     /// The kernel's list of listening sockets.
-    #[deprecated(note = "Sockets=>ListeningSockets")]
-    Sockets,
+    ListeningSockets,
 }
 
 /// The error of each component whose last attempt failed. Clones share the state.
 #[derive(Clone, Default)]
-pub struct Failures(Arc<Mutex<BTreeMap<Part, String>>>);
+pub struct Failures(Arc<Mutex<BTreeMap<Component, String>>>);
 
 impl Failures {
     /// Records the result of an attempt and returns the result unchanged.
     pub(crate) fn record<T, E: std::fmt::Display>(
         &self,
-        component: Part,
+        component: Component,
         result: Result<T, E>,
     ) -> Result<T, E> {
         match &result {
@@ -54,16 +50,16 @@ impl Failures {
         result
     }
 
-    pub(crate) fn set(&self, component: Part, message: String) {
+    pub(crate) fn set(&self, component: Component, message: String) {
         self.0.lock().insert(component, message);
     }
 
-    pub(crate) fn clear(&self, component: Part) {
+    pub(crate) fn clear(&self, component: Component) {
         self.0.lock().remove(&component);
     }
 
     #[must_use]
-    pub fn current(&self) -> BTreeMap<Part, String> {
+    pub fn current(&self) -> BTreeMap<Component, String> {
         self.0.lock().clone()
     }
 }

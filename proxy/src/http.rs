@@ -66,7 +66,7 @@ pub async fn serve(
 #[must_use]
 pub fn metrics(path: &str, registry: &Registry) -> HttpResponse {
     let (code, text) = match path {
-        "/metrics" => kontiki_metrics::text(registry)
+        "/metrics" => kontiki_metrics::encode_registry(registry)
             .map_or((StatusCode::INTERNAL_SERVER_ERROR, String::new()), |text| {
                 (StatusCode::OK, text)
             }),

@@ -10,8 +10,8 @@ use std::{
 };
 
 use crate::{
-    detector::Unreachable,
-    model::{Endpoint, Service, Slice},
+    detector::UnreachableNodes,
+    model::{Endpoint, EndpointSlice, Service},
 };
 
 /// Namespace and name of a Service.
@@ -20,11 +20,11 @@ pub type Key = (String, String);
 #[derive(Default)]
 pub struct Index {
     services: HashMap<Key, Arc<Service>>,
-    slices: HashMap<Key, BTreeMap<String, Arc<Slice>>>,
+    slices: HashMap<Key, BTreeMap<String, Arc<EndpointSlice>>>,
     addresses: BTreeSet<(IpAddr, Key)>,
     namespaces: HashMap<String, usize>,
     is_complete: bool,
-    unreachable: Arc<Unreachable>,
+    unreachable: Arc<UnreachableNodes>,
 }
 
 impl Index {
@@ -58,11 +58,12 @@ impl Index {
     pub fn set_slice(
         &mut self,
         name: &str,
-        before: Option<&Slice>,
-        after: Option<Arc<Slice>>,
+        before: Option<&EndpointSlice>,
+        after: Option<Arc<EndpointSlice>>,
     ) -> BTreeSet<Key> {
-        let service_key =
-            |slice: &Slice| (slice.metadata.namespace.clone(), slice.service_name().to_owned());
+        let service_key = |slice: &EndpointSlice| {
+            (slice.metadata.namespace.clone(), slice.service_name().to_owned())
+        };
         let mut affected = BTreeSet::new();
         if let Some(before) = before {
             let key = service_key(before);
@@ -114,7 +115,7 @@ impl Index {
 
     /// Replaces the set of unreachable nodes. Returns the Services that have an endpoint whose
     /// reachability changed.
-    pub fn set_unreachable(&mut self, unreachable: Arc<Unreachable>) -> Vec<Key> {
+    pub fn set_unreachable(&mut self, unreachable: Arc<UnreachableNodes>) -> Vec<Key> {
         let previous = std::mem::replace(&mut self.unreachable, unreachable);
         let has_changed = |endpoint: &Endpoint| {
             previous.includes(endpoint) != self.unreachable.includes(endpoint)
@@ -130,7 +131,7 @@ impl Index {
 
     /// The nodes whose endpoints get no new connections.
     #[must_use]
-    pub fn unreachable(&self) -> &Arc<Unreachable> {
+    pub fn unreachable(&self) -> &Arc<UnreachableNodes> {
         &self.unreachable
     }
 
@@ -154,7 +155,7 @@ impl Index {
         self.services.keys()
     }
 
-    pub fn service_slices(&self, key: &Key) -> impl Iterator<Item = &Arc<Slice>> + Clone {
+    pub fn service_slices(&self, key: &Key) -> impl Iterator<Item = &Arc<EndpointSlice>> + Clone {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
@@ -204,7 +205,7 @@ pub(crate) mod tests {
         index
     }
 
-    pub(crate) fn slice(service: &str, mut slice: Value) -> Slice {
+    pub(crate) fn slice(service: &str, mut slice: Value) -> EndpointSlice {
         let labels = json!({"kubernetes.io/service-name": service});
         slice["metadata"] = json!({"name": "s", "namespace": "n", "labels": labels});
         if slice.get("addressType").is_none() {

@@ -75,13 +75,13 @@ pub struct Options {
     pub policies: Option<Arc<policies::Policies>>,
     /// The ports that no Service may intercept, and known server addresses, which may be missing
     /// from the API.
-    pub reserved: reserved::Reserved,
+    pub reserved: reserved::ReservedPorts,
     /// The owners of the ports on the node's addresses.
     pub ports: Arc<ports::Ports>,
     /// The addresses of all Nodes.
     pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
     /// The nodes that the failure detector cannot reach.
-    pub unreachable: tokio::sync::watch::Receiver<Arc<detector::Unreachable>>,
+    pub unreachable: tokio::sync::watch::Receiver<Arc<detector::UnreachableNodes>>,
     /// Directory for the reflectors' checkpoints, which are used while no API server responds.
     pub checkpoints: PathBuf,
     /// Keeps the DNS server's sockets open across a restart.

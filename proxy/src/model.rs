@@ -197,8 +197,7 @@ impl Service {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-#[deprecated(note = "Slice=>EndpointSlice")]
-pub struct Slice {
+pub struct EndpointSlice {
     /// Name, namespace, and the label with the Service's name.
     pub metadata: ObjectMeta,
     /// `IPv4`, `IPv6` or `FQDN`.
@@ -361,7 +360,7 @@ impl Node {
     }
 }
 
-impl Slice {
+impl EndpointSlice {
     pub fn service_name(&self) -> &str {
         self.metadata.labels.get("kubernetes.io/service-name").map_or("", String::as_str)
     }
@@ -388,7 +387,7 @@ mod tests {
             (json!(-1), None),
             (json!(70_000), None),
         ] {
-            let slice: Slice =
+            let slice: EndpointSlice =
                 serde_json::from_value(json!({"ports": [{"port": number}]})).unwrap();
             assert_eq!(slice.ports[0].port, expected, "{number}");
         }

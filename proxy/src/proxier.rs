@@ -20,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     Options, affinity, base, conntrack,
-    detector::Unreachable,
+    detector::UnreachableNodes,
     endpoints::{self, Family},
-    failures::{Failures, Part},
+    failures::{Component, Failures},
     health::{HealthCheck, HealthCheckServer, HealthChecks},
     http,
     index::{Index, Key},
     ingress,
-    model::{Node, Service, ServicePort, Slice},
+    model::{EndpointSlice, Node, Service, ServicePort},
     nft, ports,
-    reserved::Reserved,
+    reserved::ReservedPorts,
     rules::{self, NodeContext},
     ruleset::{Fragment, State},
     status::Status,
@@ -68,7 +68,7 @@ pub struct Proxier {
     index: Arc<RwLock<Index>>,
     pending: Arc<PendingChanges>,
     services: Reflector<Service>,
-    slices: Reflector<Slice>,
+    slices: Reflector<EndpointSlice>,
     node: Reflector<Node>,
     node_name: String,
     node_addresses: Vec<IpAddr>,
@@ -76,9 +76,9 @@ pub struct Proxier {
     proxies_services: bool,
     routes_pods: bool,
     failures: Failures,
-    reserved: Reserved,
+    reserved: ReservedPorts,
     all_node_addresses: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
-    unreachable: watch::Receiver<Arc<Unreachable>>,
+    unreachable: watch::Receiver<Arc<UnreachableNodes>>,
     dns_address: Option<IpAddr>,
     loopback_load_balancers: Option<Cidr>,
 }
@@ -121,7 +121,7 @@ impl Proxier {
         };
         let shared_index = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
-        let on_slice = move |change: &Change<Slice>| {
+        let on_slice = move |change: &Change<EndpointSlice>| {
             let keys = shared_index.write().set_slice(
                 &change.key.name,
                 change.old.as_deref(),
@@ -217,8 +217,10 @@ impl Proxier {
         node.metadata.name.clone_from(&self.node_name);
         let node_addresses = self.node_addresses.clone();
         let pod_cidr = self.pod_cidr.clone();
-        let mut reserved =
-            Reserved { nodes: self.all_node_addresses.borrow().clone(), ..self.reserved.clone() };
+        let mut reserved = ReservedPorts {
+            nodes: self.all_node_addresses.borrow().clone(),
+            ..self.reserved.clone()
+        };
         for slice in
             self.index.read().service_slices(&("default".to_owned(), "kubernetes".to_owned()))
         {
@@ -283,7 +285,7 @@ impl Proxier {
         let mut has_failed_before = false;
         let mut checks: BTreeMap<Key, ServiceHealth> = BTreeMap::new();
         let mut check_triggers = nft::CheckTriggers::new(check_interval);
-        let mut reserved = Reserved::default();
+        let mut reserved = ReservedPorts::default();
         loop {
             let mut keys = std::mem::take(&mut *self.pending.dirty.lock());
             let context = self.node_context();
@@ -393,7 +395,7 @@ impl Proxier {
         let family = table.family;
         table.rejected.retain(|key, _| !keys.contains(key));
         drop(self.failures.record(
-            Part::Rejected(family),
+            Part::RejectedServices(family),
             table.rejected.values().next().cloned().map_or(Ok(()), Err),
         ));
         let script = table.apply_changes(
@@ -413,12 +415,12 @@ impl Proxier {
         };
         let affinity_script = if rebuild { table.affinity_script().await } else { String::new() };
         if !is_needed {
-            self.failures.clear(Part::Services(family));
-            self.failures.clear(Part::Base(family));
+            self.failures.clear(Component::Services(family));
+            self.failures.clear(Part::BaseRules(family));
         } else if !script.is_empty() {
             let script = script + &table.generation.renew(&base::table_name(family));
             if let Err(error) =
-                self.failures.record(Part::Services(family), nft::apply(&script).await)
+                self.failures.record(Component::Services(family), nft::apply(&script).await)
             {
                 tracing::warn!(
                     %error,
@@ -427,13 +429,13 @@ impl Proxier {
                 table.is_applied = false;
                 if rebuild {
                     drop(self.failures.record(
-                        Part::Base(family),
+                        Part::BaseRules(family),
                         table.exclude_rejected_service(&self.base_rules(family, pod_cidr)).await,
                     ));
                 }
                 return false;
             }
-            self.failures.clear(Part::Base(family));
+            self.failures.clear(Part::BaseRules(family));
             table.is_applied = true;
             if rebuild {
                 conntrack::settings::apply();
@@ -533,7 +535,7 @@ impl Table {
             touched.extend(before.chain(fragment.targets.keys()).copied());
         }
         let before = self.state.targets(&touched);
-        let script = self.state.change(changes);
+        let script = self.state.update(changes);
         self.stale_frontends
             .extend(conntrack::changed_frontends(&before, &self.state.targets(&touched)));
         script
@@ -544,7 +546,7 @@ impl Table {
     async fn exclude_rejected_service(&mut self, base: &str) -> Result<(), crate::Error> {
         let script = |keys: &[Key]| {
             let mut state = State::new(&base::table_name(self.family));
-            state.change(
+            state.update(
                 keys.iter()
                     .filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone())))
                     .collect(),

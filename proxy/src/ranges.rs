@@ -6,11 +6,11 @@ use kontiki_api::cidr::Cidr;
 /// Removes duplicates and ranges that are contained in another.
 #[must_use]
 pub fn remove_nested(mut ranges: Vec<Cidr>) -> Vec<Cidr> {
-    ranges.sort_by_key(|range| (range.network(), range.prefix()));
+    ranges.sort_by_key(|range| (range.network(), range.prefix_len()));
     let mut kept: Vec<Cidr> = Vec::with_capacity(ranges.len());
     for range in ranges {
         // Because the ranges are sorted, only the last kept range can contain the current range.
-        if kept.last().is_none_or(|last| last.place(range.network()).is_none()) {
+        if kept.last().is_none_or(|last| last.offset_of(range.network()).is_none()) {
             kept.push(range);
         }
     }

@@ -8,8 +8,7 @@ pub type Port = (&'static str, u16);
 
 /// Ports, and the addresses at which they are reserved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Reserved=>ReservedPorts")]
-pub struct Reserved {
+pub struct ReservedPorts {
     /// The addresses of all Nodes.
     pub nodes: Arc<BTreeSet<IpAddr>>,
     /// The addresses of the API servers, which need not be Nodes.
@@ -17,7 +16,7 @@ pub struct Reserved {
     pub ports: Vec<Port>,
 }
 
-impl Reserved {
+impl ReservedPorts {
     /// Whether the port is reserved at `address`. Pass `None` as the address for a node port.
     #[must_use]
     pub fn includes(&self, address: Option<IpAddr>, protocol: &str, port: u16) -> bool {

@@ -16,15 +16,15 @@ use crate::{
         NODE_PORT_ENDPOINT_MAPS, PROTOCOLS, address_type, family_keyword, masquerade_mark_rule,
     },
     conntrack,
-    detector::Unreachable,
+    detector::UnreachableNodes,
     endpoints::{self, Endpoints, Family, Target},
-    model::{Node, ObjectMeta, Service, ServicePort, Slice},
+    model::{EndpointSlice, Node, ObjectMeta, Service, ServicePort},
     ports::{
         self,
         claims::{Port, Scope},
     },
     ranges::remove_nested,
-    reserved::Reserved,
+    reserved::ReservedPorts,
     ruleset::{Fragment, Precedence, digest},
 };
 
@@ -41,11 +41,11 @@ pub struct NodeContext {
     /// to.
     pub loopback_load_balancers: Option<Cidr>,
     /// Ports that no Service may capture.
-    pub reserved: Reserved,
+    pub reserved: ReservedPorts,
     /// The owners of the ports on the node's addresses.
     pub ports: ports::CurrentLedger,
     /// The nodes whose endpoints get no new connections.
-    pub unreachable: Arc<Unreachable>,
+    pub unreachable: Arc<UnreachableNodes>,
 }
 
 impl NodeContext {
@@ -70,14 +70,14 @@ impl NodeContext {
     }
 
     fn is_loopback_load_balancer(&self, address: IpAddr) -> bool {
-        self.loopback_load_balancers.is_some_and(|range| range.place(address).is_some())
+        self.loopback_load_balancers.is_some_and(|range| range.offset_of(address).is_some())
     }
 }
 
 /// Generates a Service's rules for one IP family.
 pub fn fragment<'a>(
     service: &Service,
-    slices: impl Iterator<Item = &'a Arc<Slice>> + Clone,
+    slices: impl Iterator<Item = &'a Arc<EndpointSlice>> + Clone,
     context: &NodeContext,
     family: Family,
 ) -> Fragment {
@@ -86,8 +86,9 @@ pub fn fragment<'a>(
         return fragment;
     }
     // The DNS address is served locally, so no Service may capture it.
-    let is_routable =
-        |address: &IpAddr| Family::of(address) == family && Some(*address) != context.dns_address;
+    let is_routable = |address: &IpAddr| {
+        Family::from_address(address) == family && Some(*address) != context.dns_address
+    };
     let addresses: Vec<IpAddr> = service.cluster_ips().into_iter().filter(is_routable).collect();
     if addresses.is_empty() {
         return fragment;
@@ -380,7 +381,7 @@ impl FragmentBuilder<'_> {
         let mut ranges: Vec<Cidr> = ranges.filter(is_same_family).collect();
         if self.is_reserved(Some(address))
             || ranges.is_empty()
-            || ranges.iter().any(|range| range.prefix() == 0)
+            || ranges.iter().any(|range| range.prefix_len() == 0)
         {
             return;
         }
@@ -391,7 +392,7 @@ impl FragmentBuilder<'_> {
             .context
             .node_addresses
             .iter()
-            .any(|node_address| ranges.iter().any(|range| range.place(*node_address).is_some()))
+            .any(|node_address| ranges.iter().any(|range| range.offset_of(*node_address).is_some()))
         {
             ranges.extend(Cidr::parse(&format!(
                 "{address}/{}",

@@ -173,8 +173,7 @@ impl State {
 
     /// Applies changes and returns the nftables script for them, which may be empty. An empty
     /// fragment removes its key.
-    #[deprecated(note = "change=>update")]
-    pub fn change(&mut self, changes: Vec<(Key, Fragment)>) -> String {
+    pub fn update(&mut self, changes: Vec<(Key, Fragment)>) -> String {
         let mut script = Script::new(&self.table);
         let mut chains = BTreeSet::new();
         let mut sets = BTreeSet::new();
@@ -351,10 +350,10 @@ mod tests {
     #[test]
     fn script_contains_only_the_changes() {
         let mut state = State::new("ip kontiki");
-        state.change(vec![(key("a"), fragment("c", "accept"))]);
-        assert_eq!(state.change(vec![(key("a"), fragment("c", "accept"))]), "");
+        state.update(vec![(key("a"), fragment("c", "accept"))]);
+        assert_eq!(state.update(vec![(key("a"), fragment("c", "accept"))]), "");
         assert_eq!(
-            lines(&state.change(vec![(key("a"), fragment("c", "drop"))])),
+            lines(&state.update(vec![(key("a"), fragment("c", "drop"))])),
             ["flush chain c", "add rule c drop"]
         );
     }
@@ -362,9 +361,9 @@ mod tests {
     #[test]
     fn chain_is_added_before_and_deleted_after_its_references() {
         let mut state = State::new("ip kontiki");
-        state.change(vec![(key("a"), fragment("c", "accept"))]);
+        state.update(vec![(key("a"), fragment("c", "accept"))]);
         assert_eq!(
-            lines(&state.change(vec![(key("a"), fragment("d", "accept"))])),
+            lines(&state.update(vec![(key("a"), fragment("d", "accept"))])),
             [
                 "add chain d",
                 "add rule d accept",
@@ -379,11 +378,11 @@ mod tests {
     #[test]
     fn shared_objects_are_removed_with_their_last_user() {
         let mut state = State::new("ip kontiki");
-        state.change(vec![(key("a"), fragment("c", "accept"))]);
-        assert_eq!(state.change(vec![(key("b"), fragment("c", "accept"))]), "");
-        assert_eq!(state.change(vec![(key("a"), Fragment::default())]), "");
+        state.update(vec![(key("a"), fragment("c", "accept"))]);
+        assert_eq!(state.update(vec![(key("b"), fragment("c", "accept"))]), "");
+        assert_eq!(state.update(vec![(key("a"), Fragment::default())]), "");
         assert_eq!(
-            lines(&state.change(vec![(key("b"), Fragment::default())])),
+            lines(&state.update(vec![(key("b"), Fragment::default())])),
             [
                 "delete element services { 10.0.0.1 . tcp . 80 : goto c }",
                 "flush chain c",
@@ -400,7 +399,7 @@ mod tests {
             precedences: BTreeMap::from([("10.0.0.1".to_owned(), precedence)]),
             ..fragment("a", "accept")
         };
-        state.change(vec![(key("a"), with_precedence(Precedence::ExternalIp))]);
+        state.update(vec![(key("a"), with_precedence(Precedence::ExternalIp))]);
         let change = |before: &str, after: &str| {
             let element = |verb, chain| {
                 format!("{verb} element services {{ 10.0.0.1 . tcp . 80 : goto {chain} }}")
@@ -410,11 +409,11 @@ mod tests {
         let has = |script: &str, expected: [String; 2]| {
             expected.iter().all(|line| lines(script).contains(line))
         };
-        assert!(has(&state.change(vec![(key("z"), fragment("z", "accept"))]), change("a", "z")));
-        assert_eq!(state.change(vec![(key("a"), with_precedence(Precedence::LoadBalancer))]), "");
-        assert!(has(&state.change(vec![(key("a"), fragment("a", "accept"))]), change("z", "a")));
-        assert!(has(&state.change(vec![(key("a"), Fragment::default())]), change("a", "z")));
-        state.change(vec![(key("z"), Fragment::default())]);
+        assert!(has(&state.update(vec![(key("z"), fragment("z", "accept"))]), change("a", "z")));
+        assert_eq!(state.update(vec![(key("a"), with_precedence(Precedence::LoadBalancer))]), "");
+        assert!(has(&state.update(vec![(key("a"), fragment("a", "accept"))]), change("z", "a")));
+        assert!(has(&state.update(vec![(key("a"), Fragment::default())]), change("a", "z")));
+        state.update(vec![(key("z"), Fragment::default())]);
         assert!(state.is_empty() && state.elements.is_empty());
     }
 
@@ -504,7 +503,7 @@ mod tests {
                     fragment.chains.insert(chain.clone(), vec![format!("rule of {chain}")]);
                     fragment.add_element("services", element.to_string(), Some(format!("goto {chain}")));
                 }
-                kernel.run(&state.change(vec![(key(&service.to_string()), fragment)]));
+                kernel.run(&state.update(vec![(key(&service.to_string()), fragment)]));
             }
             let script = state.rebuild_script("");
             let fresh = script.split_once("}\n").map_or("", |(_, fresh)| fresh);

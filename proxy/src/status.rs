@@ -13,7 +13,7 @@ use ::http::{HeaderValue, Response, StatusCode, header};
 use bytes::Bytes;
 use http_body_util::Full;
 use jiff::Timestamp;
-use kontiki_metrics::doubling;
+use kontiki_metrics::doubling_histogram;
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{counter::Counter, gauge::Gauge, histogram::Histogram},
@@ -65,7 +65,7 @@ impl Default for Status {
         let last_synced = Gauge::default();
         Self {
             state: Mutex::default(),
-            sync_duration: doubling(0.001, 15),
+            sync_duration: doubling_histogram(0.001, 15),
             last_queued,
             last_synced,
             failures: Counter::default(),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::LazyLock, time::Duration};
 
-use kontiki_metrics::{doubling, histograms};
+use kontiki_metrics::{doubling_histogram, histogram_family};
 use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{EncodeLabelSet, EncodeLabelValue},
@@ -87,21 +87,21 @@ impl StatusCode {
 
 static ATTEMPTS: LazyLock<Family<AttemptLabels, Counter>> = LazyLock::new(Family::default);
 static ATTEMPT_SECONDS: LazyLock<Family<AttemptLabels, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.001, 15)));
 static SLI_SECONDS: LazyLock<Family<AttemptCountLabels, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.01, 20)));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.01, 20)));
 static EXTENSION_POINT_SECONDS: LazyLock<Family<ExtensionPointLabels, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.0001, 12)));
-static ALGORITHM_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 15));
-static VOLUME_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling(0.001, 20));
-static POD_ATTEMPTS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 5));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.0001, 12)));
+static ALGORITHM_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(0.001, 15));
+static VOLUME_SECONDS: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(0.001, 20));
+static POD_ATTEMPTS: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(1.0, 5));
 static UNSCHEDULABLE_PODS: LazyLock<Family<PluginLabels, Gauge>> = LazyLock::new(Family::default);
 /// The label sets that [`UNSCHEDULABLE_PODS`] currently has.
 static EXPORTED_LABELS: Mutex<Vec<PluginLabels>> = Mutex::new(Vec::new());
 static PENDING: LazyLock<Family<QueueLabels, Gauge>> = LazyLock::new(Family::default);
 static INCOMING: LazyLock<Family<IncomingLabels, Counter>> = LazyLock::new(Family::default);
 static PREEMPTIONS: LazyLock<Counter> = LazyLock::new(Counter::default);
-static VICTIMS: LazyLock<Histogram> = LazyLock::new(|| doubling(1.0, 7));
+static VICTIMS: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(1.0, 7));
 
 /// Registers the scheduler's metrics.
 pub fn register(registry: &mut Registry) {
@@ -255,7 +255,7 @@ mod tests {
         count_attempt("dashboard", Outcome::Scheduled, Duration::ZERO);
         observe_volumes(Duration::ZERO);
         observe_bound(Duration::ZERO, 1);
-        let exposition = kontiki_metrics::text(&registry).unwrap_or_default();
+        let exposition = kontiki_metrics::encode_registry(&registry).unwrap_or_default();
         for name in [
             "scheduling_attempt",
             "scheduling_algorithm",
@@ -281,7 +281,7 @@ mod tests {
             status,
             Duration::from_micros(150),
         );
-        let exposition = kontiki_metrics::text(&registry).unwrap_or_default();
+        let exposition = kontiki_metrics::encode_registry(&registry).unwrap_or_default();
         let bucket = "scheduler_framework_extension_point_duration_seconds_bucket{le=\"0.0002\"";
         let line = format!(
             "{bucket},extension_point=\"PreBind\",profile=\"steps\",status=\"Error\"}} 1\n"
@@ -293,7 +293,7 @@ mod tests {
     fn unschedulable_pods_gauge_has_no_gaps_and_drops_stale_series() {
         let mut registry = Registry::default();
         register(&mut registry);
-        let exposition = || kontiki_metrics::text(&registry).unwrap_or_default();
+        let exposition = || kontiki_metrics::encode_registry(&registry).unwrap_or_default();
         let set_rejecting = |plugins: &[&'static str]| {
             set_unschedulable_pods(
                 plugins.iter().map(|plugin| ((*plugin, "mine".to_owned()), 3)).collect(),

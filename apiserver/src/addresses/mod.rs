@@ -22,12 +22,12 @@ mod ports;
 pub mod repair;
 
 pub use networks::{CidrRanges, ServiceNetwork, ServiceNetworks};
-pub use ports::{InvalidPortRange, NodePorts, PREFIX as NODE_PORTS_PREFIX};
+pub use ports::{InvalidPortRange, NodePortRange, PREFIX as NODE_PORTS_PREFIX};
 
 const PREFIX: &str = "/registry/kontiki.io/allocations/";
 
 fn address_key(address: IpAddr) -> String {
-    let resource = registry::of(&IP_ADDRESSES);
+    let resource = registry::find_by_key(&IP_ADDRESSES);
     let name = address.to_string();
     resource.map_or_else(
         || format!("{PREFIX}addresses/{name}"),
@@ -39,7 +39,7 @@ fn address_key(address: IpAddr) -> String {
 pub struct AllocationInputs<'a> {
     /// Service CIDRs from the server's configuration.
     pub networks: ServiceNetworks,
-    pub node_ports: NodePorts,
+    pub node_ports: NodePortRange,
     /// Ranges from ServiceCIDR objects, used for explicitly requested addresses and when `networks`
     /// is full.
     pub ready_ranges: &'a [ServiceNetwork],
@@ -215,7 +215,8 @@ fn select_cluster_ips(
     for family in strings_at(service, "/spec/ipFamilies").skip(cluster_ips.len()) {
         let mut networks = inputs.open_networks().filter(|network| network.family() == family);
         let free = networks.find_map(|network| {
-            network.choose(inputs.random, &|address| (inputs.is_allocated)(&address_key(address)))
+            network
+                .find_free(inputs.random, &|address| (inputs.is_allocated)(&address_key(address)))
         });
         let range_full_message = || {
             format!(
@@ -243,13 +244,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    use kontiki_api::kinds::service::complete;
+    use kontiki_api::kinds::service::complete_ip_families;
 
     fn inputs<'a>(networks: &str, uids: &'a [String; 2]) -> AllocationInputs<'a> {
         let networks = ServiceNetworks::parse(networks, [10, 0, 0, 1].into()).unwrap();
         AllocationInputs {
             networks,
-            node_ports: NodePorts::default(),
+            node_ports: NodePortRange::default(),
             ready_ranges: &[],
             terminating_ranges: &[],
             random: 0,
@@ -268,7 +269,7 @@ mod tests {
     /// A defaulted Service, ready for allocation.
     fn service(spec: Value) -> Value {
         let mut service = json!({ "metadata": { "name": "s", "namespace": "n" }, "spec": spec });
-        complete(&mut service, None, &["IPv4", "IPv6"]).unwrap();
+        complete_ip_families(&mut service, None, &["IPv4", "IPv6"]).unwrap();
         service
     }
 
@@ -317,7 +318,7 @@ mod tests {
         );
         let mut single_stack = dual_stack.clone();
         single_stack["spec"]["ipFamilyPolicy"] = json!("SingleStack");
-        complete(&mut single_stack, Some(&dual_stack), &["IPv4", "IPv6"]).unwrap();
+        complete_ip_families(&mut single_stack, Some(&dual_stack), &["IPv4", "IPv6"]).unwrap();
         let claims =
             allocate(&mut single_stack, Some(&dual_stack), &inputs(DUAL_STACK_CIDRS, &uids))
                 .unwrap();

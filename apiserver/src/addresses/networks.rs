@@ -96,8 +96,7 @@ impl ServiceNetwork {
 
     /// Picks a free address, using the static band only when the rest of the range is full.
     #[must_use]
-    #[deprecated(note = "choose=>find_free")]
-    pub fn choose(self, random: u64, is_allocated: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
+    pub fn find_free(self, random: u64, is_allocated: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
         let first = self.reserved_count() + 1;
         let last = self.allocatable_count();
         let start =
@@ -136,10 +135,8 @@ fn with_bits(family_of: IpAddr, bits: u128) -> IpAddr {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServiceNetworks {
     /// The primary range, used by Services that specify no IP family.
-    #[deprecated(note = "first=>primary")]
-    pub first: ServiceNetwork,
-    #[deprecated(note = "second=>secondary")]
-    second: Option<ServiceNetwork>,
+    pub primary: ServiceNetwork,
+    secondary: Option<ServiceNetwork>,
 }
 
 impl ServiceNetworks {
@@ -166,7 +163,7 @@ impl ServiceNetworks {
             second.is_none_or(|second| second.family() != first.family()),
             "--{flag}[0] and --{flag}[1] must be of different IP family"
         );
-        let networks = Self { first, second };
+        let networks = Self { primary: first, secondary: second };
         for network in networks.iter().filter(|network| network.base.is_ipv6()) {
             let length = network.prefix_length;
             ensure!(
@@ -183,13 +180,12 @@ impl ServiceNetworks {
 
     /// Iterates over the ranges, primary first.
     pub fn iter(&self) -> impl Iterator<Item = ServiceNetwork> + use<> {
-        std::iter::once(self.first).chain(self.second)
+        std::iter::once(self.primary).chain(self.secondary)
     }
 
     /// The range for `IPv4` or `IPv6`, if configured.
     #[must_use]
-    #[deprecated(note = "of=>for_family")]
-    pub fn of(&self, family: &str) -> Option<ServiceNetwork> {
+    pub fn for_family(&self, family: &str) -> Option<ServiceNetwork> {
         self.iter().find(|network| network.family() == family)
     }
 }
@@ -284,16 +280,20 @@ mod tests {
             ("fd00::/64", u64::MAX - 255, "fd00::102", "fd00::ffff:ffff:ffff:ffff"),
         ] {
             let range = ServiceNetwork::parse(network).unwrap();
-            assert_eq!(range.choose(random, &|_| false), Some(first.parse().unwrap()), "{network}");
+            assert_eq!(
+                range.find_free(random, &|_| false),
+                Some(first.parse().unwrap()),
+                "{network}"
+            );
             assert!(range.contains(last_free.parse().unwrap()), "{network}");
             if range.host_bits() <= 16 {
                 let last_free = last_free.parse().unwrap();
                 assert_eq!(
-                    range.choose(random, &|address| address != last_free),
+                    range.find_free(random, &|address| address != last_free),
                     Some(last_free),
                     "{network}"
                 );
-                assert_eq!(range.choose(random, &|_| true), None, "{network}");
+                assert_eq!(range.find_free(random, &|_| true), None, "{network}");
             }
         }
     }

@@ -15,8 +15,7 @@ use super::{AllocationError, AllocationInputs};
 
 /// The node port range, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "NodePorts=>NodePortRange")]
-pub struct NodePorts {
+pub struct NodePortRange {
     first: u16,
     last: u16,
 }
@@ -31,19 +30,19 @@ pub struct InvalidPortRange {
     text: String,
 }
 
-impl Default for NodePorts {
+impl Default for NodePortRange {
     fn default() -> Self {
         Self { first: 30_000, last: 32_767 }
     }
 }
 
-impl fmt::Display for NodePorts {
+impl fmt::Display for NodePortRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}-{}", self.first, self.last)
     }
 }
 
-impl NodePorts {
+impl NodePortRange {
     /// Parses `30000-32767` (first and last port) or `30000+2767` (first port and offset).
     pub fn parse(text: &str) -> Result<Self, InvalidPortRange> {
         let invalid = || InvalidPortRange { text: text.to_owned() };
@@ -298,7 +297,7 @@ mod tests {
         let networks = ServiceNetworks::parse("10.96.0.0/16", [10, 0, 0, 1].into()).unwrap();
         AllocationInputs {
             networks,
-            node_ports: NodePorts::default(),
+            node_ports: NodePortRange::default(),
             ready_ranges: &[],
             terminating_ranges: &[],
             random: 0,
@@ -393,13 +392,13 @@ mod tests {
 
     #[test]
     fn range_parses_in_dash_and_offset_form() {
-        assert_eq!(NodePorts::parse("30000-32767"), Ok(NodePorts::default()));
-        assert_eq!(NodePorts::parse("80+1"), Ok(NodePorts { first: 80, last: 81 }));
+        assert_eq!(NodePortRange::parse("30000-32767"), Ok(NodePortRange::default()));
+        assert_eq!(NodePortRange::parse("80+1"), Ok(NodePortRange { first: 80, last: 81 }));
         for text in ["", "80", "81-80", "0-80", "a-b", "80-70000"] {
-            assert!(NodePorts::parse(text).is_err(), "{text}");
+            assert!(NodePortRange::parse(text).is_err(), "{text}");
         }
         let two_ports = AllocationInputs {
-            node_ports: NodePorts { first: 80, last: 81 },
+            node_ports: NodePortRange { first: 80, last: 81 },
             ..inputs(&|_| false)
         };
         let mut service = json!({

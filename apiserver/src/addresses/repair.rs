@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::CancellationToken;
 
-use super::{NodePorts, ports};
+use super::{NodePortRange, ports};
 use crate::{
     auth::UserInfo,
     service::Handle,
@@ -96,7 +96,7 @@ impl Problem {
         }
     }
 
-    fn event_note(self, port: u16, range: NodePorts) -> String {
+    fn event_note(self, port: u16, range: NodePortRange) -> String {
         match self {
             Self::NotAllocated => format!("Port {port} is not allocated; repairing"),
             Self::Duplicate => {
@@ -126,7 +126,7 @@ struct Findings {
 }
 
 /// Compares Services, sorted oldest first, with the allocated ports. Pure.
-fn compare(services: &[Value], allocated: &BTreeSet<u16>, range: NodePorts) -> Findings {
+fn compare(services: &[Value], allocated: &BTreeSet<u16>, range: NodePortRange) -> Findings {
     let mut used_ports = BTreeSet::new();
     let mut findings = Findings::default();
     for (service_index, service) in services.iter().enumerate() {
@@ -184,7 +184,7 @@ async fn repair(handle: &Handle, metrics: &Metrics, now: Timestamp) -> anyhow::R
         .iter()
         .filter_map(|key_value| Some((port(key_value)?, key_value.mod_revision)))
         .collect();
-    let resource = registry::of(&SERVICES).context("Services are not served")?;
+    let resource = registry::find_by_key(&SERVICES).context("Services are not served")?;
     let options = ListOptions { version: VersionMatch::Exact(revision), ..ListOptions::default() };
     let page = storage.list(resource, &options).await?;
     let mut services: Vec<Value> =
@@ -286,7 +286,8 @@ mod tests {
     fn compare_finds_duplicate_missing_out_of_range_and_leaked_ports() {
         let services =
             [service("a", 30_001), service("b", 30_001), service("c", 30_002), service("d", 80)];
-        let findings = compare(&services, &BTreeSet::from([30_001, 30_009]), NodePorts::default());
+        let findings =
+            compare(&services, &BTreeSet::from([30_001, 30_009]), NodePortRange::default());
         let problems = vec![
             PortProblem { service_index: 1, port: 30_001, problem: Problem::Duplicate },
             PortProblem { service_index: 2, port: 30_002, problem: Problem::NotAllocated },
@@ -294,7 +295,7 @@ mod tests {
         ];
         assert_eq!(findings, Findings { problems, leaked: vec![30_009] });
         assert_eq!(
-            compare(&services[..1], &BTreeSet::from([30_001]), NodePorts::default()),
+            compare(&services[..1], &BTreeSet::from([30_001]), NodePortRange::default()),
             Findings::default()
         );
     }

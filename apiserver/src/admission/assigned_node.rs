@@ -47,7 +47,7 @@ impl Plugin for PodTopologyLabels {
         // This runs for every pod, so it avoids decoding the Node. A node that is not cached yet
         // contributes no labels.
         let cached_node = node_name
-            .zip(registry::of(&NODES))
+            .zip(registry::find_by_key(&NODES))
             .and_then(|(name, nodes)| context.storage.get_cached(nodes, "", name).ok());
         if let Some(node) = cached_node {
             copy_topology_labels(object, |key| node.header.labels.get(key));
@@ -85,7 +85,7 @@ impl Plugin for NodeDeclaredFeatureValidator {
         pod: &Value,
         old: &Value,
     ) -> Result<(), Status> {
-        let required = features::needed_for_change(&old["spec"], &pod["spec"]);
+        let required = features::required_by_update(&old["spec"], &pod["spec"]);
         let name = text(pod, "/spec/nodeName");
         if required.is_empty() || name.is_empty() {
             return Ok(());
@@ -165,7 +165,7 @@ fn allocatable_error(pod: &Value, node: &Value) -> Option<String> {
         let allocatable = text(node, &format!("/status/allocatable/{name}"))
             .parse::<Quantity>()
             .unwrap_or_default();
-        let to_integer = if name == "cpu" { Quantity::milli } else { Quantity::whole };
+        let to_integer = if name == "cpu" { Quantity::milli } else { Quantity::value };
         (requested > allocatable).then(|| {
             format!(
                 "{name}, requested: {}, allocatable: {}",
@@ -194,14 +194,14 @@ mod tests {
 
     #[test]
     fn undeclared_node_features_are_reported_missing() {
-        let node = json!({"status": {"declaredFeatures": [features::RESIZE_WHOLE]}});
+        let node = json!({"status": {"declaredFeatures": [features::RESIZE_POD_LEVEL]}});
         assert_eq!(
-            missing_features(&[features::RESIZE_WHOLE, features::RESIZE_INIT], &node),
+            missing_features(&[features::RESIZE_POD_LEVEL, features::RESIZE_INIT], &node),
             [features::RESIZE_INIT]
         );
         assert_eq!(
-            missing_features(&[features::RESIZE_WHOLE], &json!({})),
-            [features::RESIZE_WHOLE]
+            missing_features(&[features::RESIZE_POD_LEVEL], &json!({})),
+            [features::RESIZE_POD_LEVEL]
         );
     }
 

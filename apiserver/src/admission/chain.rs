@@ -79,8 +79,7 @@ pub struct Request<'a> {
     /// Part of a `deletecollection`: webhooks and policies receive an empty request name.
     pub is_delete_collection: bool,
     /// Request deadline.
-    #[deprecated(note = "until=>deadline")]
-    pub until: Option<tokio::time::Instant>,
+    pub deadline: Option<tokio::time::Instant>,
     is_reduced: bool,
     /// The parsed URL; `None` for internal requests.
     info: Option<&'a RequestInfo>,
@@ -121,7 +120,7 @@ impl<'a> Request<'a> {
             is_patch,
             delete_options,
             is_delete_collection: false,
-            until: None,
+            deadline: None,
             is_reduced: false,
             info: None,
             audit_entry,
@@ -133,8 +132,7 @@ impl<'a> Request<'a> {
 
     /// Builds the admission request for an API call. `name` is passed separately because a create
     /// has no name in its path.
-    #[deprecated(note = "of=>from_call")]
-    pub fn of(
+    pub fn from_call(
         call: &'a Call,
         resource: &'static Resource,
         operation: Operation,
@@ -148,7 +146,7 @@ impl<'a> Request<'a> {
         request.is_patch = info.verb == "patch";
         request.audit_entry = call.audit_entry.as_deref();
         request.warnings = Some(&call.warnings);
-        request.until = call.deadline;
+        request.deadline = call.deadline;
         request.info = Some(info);
         Ok(request)
     }
@@ -183,8 +181,7 @@ impl<'a> Request<'a> {
 
     /// The name sent to webhooks and policies; empty for a `deletecollection`.
     #[must_use]
-    #[deprecated(note = "shown_name=>review_name")]
-    pub fn shown_name(&self) -> &str {
+    pub fn review_name(&self) -> &str {
         if self.is_delete_collection { "" } else { self.name }
     }
 
@@ -196,8 +193,7 @@ impl<'a> Request<'a> {
 
     /// The namespace sent to webhooks and policies. For a Namespace, this is its own name.
     #[must_use]
-    #[deprecated(note = "shown_namespace=>review_namespace")]
-    pub fn shown_namespace(&self) -> &str {
+    pub fn review_namespace(&self) -> &str {
         if self.resource.key == NAMESPACES { self.name } else { self.namespace }
     }
 
@@ -218,7 +214,7 @@ impl<'a> Request<'a> {
     /// Builds a 403 Forbidden status with the object's name, if known, followed by `message`.
     #[must_use]
     pub fn forbidden(&self, message: impl AsRef<str>) -> Status {
-        let names = [self.shown_name(), self.generate_name];
+        let names = [self.review_name(), self.generate_name];
         let name = names.into_iter().find(|name| !name.is_empty()).unwrap_or("Unknown");
         Status::forbidden(self.resource.key.group, self.resource.key.plural, name, message.as_ref())
     }
@@ -231,15 +227,13 @@ impl<'a> Request<'a> {
     }
 
     /// Adds preconditions to the transaction that creates the object.
-    #[deprecated(note = "require=>add_preconditions")]
-    pub fn require(&self, conditions: impl IntoIterator<Item = Condition>) {
+    pub fn add_preconditions(&self, conditions: impl IntoIterator<Item = Condition>) {
         self.conditions.lock().extend(conditions);
     }
 
     /// Removes and returns the accumulated preconditions.
     #[must_use]
-    #[deprecated(note = "take_conditions=>take_preconditions")]
-    pub fn take_conditions(&self) -> Vec<Condition> {
+    pub fn take_preconditions(&self) -> Vec<Condition> {
         std::mem::take(&mut self.conditions.lock())
     }
 
@@ -262,14 +256,21 @@ impl<'a> Request<'a> {
 
     /// Takes a plugin's reinvocation state before it calls its webhooks or policies. Return it with
     /// [`Request::store_reinvocation_state`].
-    #[deprecated(note = "hooks=>take_reinvocation_state")]
-    pub fn hooks(&self, plugin: &'static str, object: &Value) -> ReinvocationState {
+    pub fn take_reinvocation_state(
+        &self,
+        plugin: &'static str,
+        object: &Value,
+    ) -> ReinvocationState {
         self.reinvocation.lock().take_state(plugin, object)
     }
 
     /// Stores a plugin's reinvocation state and the object that its webhooks or policies produced.
-    #[deprecated(note = "keep_hooks=>store_reinvocation_state")]
-    pub fn keep_hooks(&self, plugin: &'static str, state: ReinvocationState, object: &Value) {
+    pub fn store_reinvocation_state(
+        &self,
+        plugin: &'static str,
+        state: ReinvocationState,
+        object: &Value,
+    ) {
         self.reinvocation.lock().store_state(plugin, state, object);
     }
 }
@@ -345,7 +346,7 @@ impl Invocation<'_> {
 async fn wait_for_namespace(context: &Context, request: &Request<'_>) -> Result<(), Status> {
     let is_cached =
         |namespaces| context.storage.get_cached(namespaces, "", request.namespace).is_ok();
-    if request.namespace.is_empty() || registry::of(&NAMESPACES).is_none_or(is_cached) {
+    if request.namespace.is_empty() || registry::find_by_key(&NAMESPACES).is_none_or(is_cached) {
         return Ok(());
     }
     context.storage.catch_up().await.map(drop)
@@ -381,8 +382,7 @@ impl Chain {
 
     /// Removes the plugins in `disabled`, and optional plugins that are not in `enabled`.
     #[must_use]
-    #[deprecated(note = "choose=>select_plugins")]
-    pub fn choose(mut self, enabled: &[String], disabled: &[String]) -> Self {
+    pub fn select_plugins(mut self, enabled: &[String], disabled: &[String]) -> Self {
         let is_listed =
             |names: &[String], plugin: &dyn Plugin| names.iter().any(|name| name == plugin.name());
         self.plugins.retain(|(plugin, _)| {

@@ -89,8 +89,8 @@ async fn exposes_writer_token(
     object: &Value,
     old: &Value,
 ) -> Result<bool, Status> {
-    let requested = legacy::account_of(object);
-    let stored = legacy::account_of(old);
+    let requested = legacy::service_account_name_of(object);
+    let stored = legacy::service_account_name_of(old);
     if requested != stored && is_writer(context, requested).await? {
         return Ok(true);
     }

@@ -6,11 +6,11 @@
 
 use std::{io, path::Path};
 
-use kontiki_api::quota::Limited;
+use kontiki_api::quota::LimitedResource;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Tolerated, optional, pod_security};
+use super::{TolerationSeconds, optional, pod_security};
 use crate::outbound::Credentials;
 
 /// Settings of the configurable admission plugins.
@@ -20,18 +20,15 @@ pub struct Configuration {
     pub pod_security: pod_security::Configuration,
     /// Default toleration seconds for not-ready and unreachable nodes. Set by flags, not by the
     /// file.
-    #[deprecated(note = "failing_nodes=>default_toleration_seconds")]
-    pub failing_nodes: Tolerated,
+    pub default_toleration_seconds: TolerationSeconds,
     /// `EventRateLimit` limits.
-    #[deprecated(note = "events=>event_rate_limits")]
-    pub events: optional::EventRateLimits,
+    pub event_rate_limits: optional::EventRateLimits,
     /// `PodNodeSelector` selectors, by namespace.
     pub node_selectors: optional::NodeSelectors,
     /// `PodTolerationRestriction` defaults and allowlist.
     pub tolerations: optional::Tolerations,
     /// Resources that may be consumed only if a ResourceQuota covers them.
-    #[deprecated(note = "limited=>limited_resources")]
-    pub limited: Vec<Limited>,
+    pub limited_resources: Vec<LimitedResource>,
     /// Client credentials for mutating webhooks.
     pub mutating_webhooks: Credentials,
     /// Client credentials for validating webhooks.
@@ -111,8 +108,8 @@ impl Configuration {
                 }
                 _ if section.is_null() => {}
                 "EventRateLimit" => {
-                    configuration.events = parse_section(&plugin.name, section)?;
-                    configuration.events.validate()?;
+                    configuration.event_rate_limits = parse_section(&plugin.name, section)?;
+                    configuration.event_rate_limits.validate()?;
                 }
                 "PodNodeSelector" => {
                     configuration.node_selectors = parse_section(&plugin.name, section)?
@@ -121,7 +118,8 @@ impl Configuration {
                     configuration.tolerations = parse_section(&plugin.name, section)?
                 }
                 "ResourceQuota" => {
-                    configuration.limited = parse_limited_resources(&plugin.name, section)?
+                    configuration.limited_resources =
+                        parse_limited_resources(&plugin.name, section)?
                 }
                 "MutatingAdmissionWebhook" => {
                     configuration.mutating_webhooks =
@@ -146,14 +144,14 @@ struct QuotaConfiguration {
     #[serde(default)]
     kind: String,
     #[serde(default)]
-    limited_resources: Vec<Limited>,
+    limited_resources: Vec<LimitedResource>,
 }
 
 /// Parses the `limitedResources` of a `ResourceQuotaConfiguration`.
 fn parse_limited_resources(
     plugin: &str,
     section: Value,
-) -> Result<Vec<Limited>, ConfigurationError> {
+) -> Result<Vec<LimitedResource>, ConfigurationError> {
     let QuotaConfiguration { api_version, kind, limited_resources } =
         parse_section(plugin, section)?;
     let legacy_versions =

@@ -40,7 +40,7 @@ impl Plugin for ExpelledNodes {
                 "the Node was deleted; join again with a new token from `kontiki token create`",
             ));
         }
-        request.require([context.storage.not_expelled_condition(node)?]);
+        request.add_preconditions([context.storage.not_expelled_condition(node)?]);
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 
 use async_trait::async_trait;
 use kontiki_api::{
-    kinds::pod::resources::{Amounts, amounts, pod_limits, pod_requests},
+    kinds::pod::resources::{ResourceQuantities, parse_resources, pod_limits, pod_requests},
     object::{Pointer, meta},
     quantity::Quantity,
     quota::{Amount, is_binary},
@@ -165,8 +165,8 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
         match limit["type"].as_str() {
             Some("Container") => {
                 for container in &containers {
-                    let requests = amounts(container, "requests");
-                    let limits = amounts(container, "limits");
+                    let requests = parse_resources(container, "requests");
+                    let limits = parse_resources(container, "limits");
                     check_bounds(limit, "Container", container, &requests, &limits, &mut errors);
                 }
             }
@@ -197,8 +197,8 @@ fn check_bounds(
     limit: &Value,
     kind: &str,
     object: &Value,
-    requests: &Amounts,
-    limits: &Amounts,
+    requests: &ResourceQuantities,
+    limits: &ResourceQuantities,
     errors: &mut Vec<String>,
 ) {
     let request = |name: &str| formatted_amount(object, "requests", name, requests);
@@ -216,7 +216,7 @@ fn check_bounds(
 
 fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     let kind = "PersistentVolumeClaim";
-    let requests = amounts(&claim["spec"], "requests");
+    let requests = parse_resources(&claim["spec"], "requests");
     let mut errors = Vec::new();
     for limit in limits(range).filter(|limit| limit["type"] == kind) {
         for (name, bound) in entries(limit, "min") {
@@ -259,7 +259,12 @@ fn parse_bound(bound: &Value) -> (String, Quantity) {
 }
 
 /// A request or limit of a container, pod or PVC, keeping its binary or decimal format.
-fn formatted_amount(object: &Value, field: &str, name: &str, amounts: &Amounts) -> Option<Amount> {
+fn formatted_amount(
+    object: &Value,
+    field: &str,
+    name: &str,
+    amounts: &ResourceQuantities,
+) -> Option<Amount> {
     amounts
         .get(name)
         .map(|quantity| Amount { quantity: *quantity, binary: is_binary(object, field, name) })

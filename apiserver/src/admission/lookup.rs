@@ -29,7 +29,7 @@ pub async fn find_encoded(
     namespace: &str,
     name: &str,
 ) -> Result<Option<Arc<CachedObject>>, Status> {
-    let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(key).ok_or_else(Status::no_such_path)?;
     if let Ok(cached) = storage.get_cached(resource, namespace, name) {
         return Ok(Some(cached));
     }
@@ -42,19 +42,18 @@ pub async fn find_encoded(
 
 /// Lists the cached objects of a namespace, or of the cluster if `namespace` is empty.
 pub fn list(storage: &Storage, key: &ResourceKey, namespace: &str) -> Vec<Value> {
-    let Some(resource) = registry::of(key) else { return Vec::new() };
-    let Some(cache) = storage.caches.of(resource) else { return Vec::new() };
+    let Some(resource) = registry::find_by_key(key) else { return Vec::new() };
+    let Some(cache) = storage.caches.get(resource) else { return Vec::new() };
     cache
         .snapshot()
-        .under(&keys::collection(resource, namespace))
+        .with_prefix(&keys::collection(resource, namespace))
         .map(|object| object.encoded.value_without_owners())
         .collect()
 }
 
 /// All objects of a small collection, sorted by name. They are decoded once and shared between
 /// requests.
-#[deprecated(note = "all_decoded=>list_decoded")]
-pub fn all_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
-    let cache = registry::of(key).and_then(|resource| storage.caches.of(resource));
+pub fn list_decoded(storage: &Storage, key: &ResourceKey) -> Arc<Vec<Arc<Value>>> {
+    let cache = registry::find_by_key(key).and_then(|resource| storage.caches.get(resource));
     cache.map(|cache| cache.values()).unwrap_or_default()
 }

@@ -45,7 +45,7 @@ pub(crate) use cluster_records::may_write_records;
 pub use configuration::{Configuration, ConfigurationError};
 pub use context::{Context, NamespaceCreator};
 pub use pod_security::register;
-pub use tolerations::Tolerated;
+pub use tolerations::TolerationSeconds;
 pub use vertical_autoscaler::VERTICAL_AUTOSCALER;
 
 use crate::{
@@ -69,9 +69,9 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(pod_security::PodSecurity(configuration.pod_security.clone())),
         Box::new(optional::PodNodeSelector(configuration.node_selectors.clone())),
         Box::new(priority::Priority),
-        Box::new(tolerations::DefaultTolerationSeconds(configuration.failing_nodes)),
+        Box::new(tolerations::DefaultTolerationSeconds(configuration.default_toleration_seconds)),
         Box::new(optional::PodTolerationRestriction(configuration.tolerations.clone())),
-        Box::new(optional::EventRateLimit::new(configuration.events.clone())),
+        Box::new(optional::EventRateLimit::new(configuration.event_rate_limits.clone())),
         Box::new(optional::ExtendedResourceToleration),
         Box::new(storage::DefaultStorageClass),
         Box::new(storage::StorageObjectInUseProtection),
@@ -105,6 +105,6 @@ pub fn plugins(configuration: &Configuration) -> Vec<Box<dyn Plugin>> {
         Box::new(ValidatingAdmissionPolicy::default()),
         Box::new(ValidatingAdmissionWebhook::new(configuration.validating_webhooks.clone())),
         // Quota comes last, so that requests rejected by another plugin are not charged.
-        Box::new(resource_quota::ResourceQuota::new(configuration.limited.clone())),
+        Box::new(resource_quota::ResourceQuota::new(configuration.limited_resources.clone())),
     ]
 }

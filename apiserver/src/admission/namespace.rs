@@ -24,8 +24,7 @@ const TERMINATING_PREFIX: &str = "/registry/kontiki.io/ending-namespaces/";
 
 /// Creates the marker key in the transaction that starts a namespace's deletion.
 #[must_use]
-#[deprecated(note = "end=>start_termination")]
-pub fn end(namespace: &Value) -> KeyClaims {
+pub fn start_termination(namespace: &Value) -> KeyClaims {
     let key = format!("{TERMINATING_PREFIX}{}", meta::uid(namespace));
     let claim = Claim { key, value: meta::name(namespace).to_owned().into(), conflict_error: None };
     KeyClaims { acquire: vec![claim], ..KeyClaims::default() }
@@ -78,7 +77,7 @@ impl Plugin for NamespaceLifecycle {
             Some(namespace) if namespace.header.is_deleting => Err(terminating_error(request)),
             Some(namespace) => {
                 let marker_key = [TERMINATING_PREFIX, namespace.uid()].concat();
-                request.require([
+                request.add_preconditions([
                     Condition::Present(namespace.key.to_string()),
                     Condition::Absent(marker_key),
                 ]);
@@ -90,8 +89,7 @@ impl Plugin for NamespaceLifecycle {
 
 /// The error for an admitted create whose namespace started terminating or was removed before the
 /// commit.
-#[deprecated(note = "ended=>precondition_error")]
-pub async fn ended(context: &Context, request: &Request<'_>) -> Status {
+pub async fn precondition_error(context: &Context, request: &Request<'_>) -> Status {
     // This server's cache may be stale.
     if let Err(status) = context.storage.catch_up().await {
         return status;

@@ -53,7 +53,7 @@ impl Plugin for Priority {
         }
         let name = text(object, "/spec/priorityClassName").to_owned();
         let class = if name.is_empty() {
-            global_default(&lookup::all_decoded(&context.storage, &PRIORITY_CLASSES))
+            global_default(&lookup::list_decoded(&context.storage, &PRIORITY_CLASSES))
         } else {
             let not_found =
                 || request.forbidden(format!("no PriorityClass with name {name} was found"));
@@ -79,7 +79,7 @@ impl Plugin for Priority {
         {
             return Ok(());
         }
-        match global_default(&lookup::all_decoded(&context.storage, &PRIORITY_CLASSES)) {
+        match global_default(&lookup::list_decoded(&context.storage, &PRIORITY_CLASSES)) {
             Some(other)
                 if request.operation == Operation::Create
                     || meta::name(&other) != meta::name(object) =>

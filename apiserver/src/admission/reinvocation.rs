@@ -39,15 +39,13 @@ impl ReinvocationState {
     }
 
     /// Records that a hook changed the object.
-    #[deprecated(note = "changed=>record_change")]
-    pub fn changed(&mut self) {
+    pub fn record_change(&mut self) {
         self.object_changed = true;
         self.to_reinvoke.extend(self.previously_invoked.drain());
     }
 
     /// Registers a hook for reinvocation if the object changes later.
-    #[deprecated(note = "wait=>add_reinvocable")]
-    pub fn wait(&mut self, name: String) {
+    pub fn add_reinvocable(&mut self, name: String) {
         self.previously_invoked.insert(name);
     }
 }

@@ -13,7 +13,7 @@ use async_trait::async_trait;
 use jiff::Timestamp;
 use kontiki_api::{
     object::{Pointer, meta},
-    quota::{self, Change, Evaluator, ExtendedResources, Limited, Uncovered},
+    quota::{self, Change, Evaluator, ExtendedResources, LimitedResource, Uncovered},
     resources::{DEVICE_CLASSES, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS},
     status::Status,
 };
@@ -27,7 +27,7 @@ use super::{Context, Operation, Plugin, Request, lookup};
 const EXEMPT_RESOURCES: [(&str, &str); 2] = [("", "events"), ("events.k8s.io", "events")];
 
 pub struct ResourceQuota {
-    limited: Vec<Limited>,
+    limited: Vec<LimitedResource>,
     queues: Mutex<HashMap<String, Arc<ChargeQueue>>>,
 }
 
@@ -70,10 +70,10 @@ impl Plugin for ResourceQuota {
         }
         let key = request.resource.key;
         let mut extended = ExtendedResources::default();
-        if Evaluator::new(key.group, key.plural).is_of_claims() {
+        if Evaluator::new(key.group, key.plural).is_for_resource_claims() {
             extended = extended_resources(context, request.namespace, object).await?;
         }
-        let evaluator = Evaluator::new(key.group, key.plural).with(&extended);
+        let evaluator = Evaluator::new(key.group, key.plural).with_extended_resources(&extended);
         self.check_covered(context, request, &Change { evaluator, object, old, is_status: false })
             .await?;
         let queue = self.queue(request.namespace);
@@ -92,7 +92,7 @@ impl Plugin for ResourceQuota {
 
 impl ResourceQuota {
     /// `limited` lists the resources that may be consumed only if a quota covers them.
-    pub fn new(limited: Vec<Limited>) -> Self {
+    pub fn new(limited: Vec<LimitedResource>) -> Self {
         Self { limited, queues: Mutex::default() }
     }
 
@@ -140,7 +140,7 @@ async fn extended_resources(
 ) -> Result<ExtendedResources, Status> {
     let mut claims = Vec::new();
     let mut pod = None;
-    if let Some((name, uid)) = quota::made_for(claim) {
+    if let Some((name, uid)) = quota::owning_pod(claim) {
         claims = lookup::list(&context.storage, &RESOURCE_CLAIMS, namespace);
         pod = lookup::find(&context.storage, &PODS, namespace, name)
             .await?
@@ -219,7 +219,7 @@ mod tests {
     #[tokio::test]
     async fn limited_resource_requires_covering_quota() {
         let admission = crate::admission::Configuration {
-            limited: serde_json::from_value(
+            limited_resources: serde_json::from_value(
                 json!([{"resource": "configmaps", "matchContains": ["count/"]}]),
             )
             .unwrap(),

@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use kontiki_api::{
     object::{Pointer, text},
-    quota::List,
+    quota::ResourceList,
     resources::{PODS, RUNTIME_CLASSES},
     status::Status,
 };
@@ -80,7 +80,7 @@ fn overhead(class: &Value) -> Option<&Value> {
 }
 
 fn overheads_equal(left: Option<&Value>, right: Option<&Value>) -> bool {
-    List::parse(left).same(&List::parse(right))
+    ResourceList::parse(left).has_same_quantities(&ResourceList::parse(right))
 }
 
 /// Gives a pod the class's overhead, node selector and tolerations.

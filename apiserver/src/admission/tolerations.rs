@@ -9,17 +9,16 @@ use super::{Context, Operation, Plugin, Request};
 
 const TAINT_KEYS: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 
-pub struct DefaultTolerationSeconds(pub Tolerated);
+pub struct DefaultTolerationSeconds(pub TolerationSeconds);
 
 /// Default `tolerationSeconds` for the not-ready and unreachable node taints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Tolerated=>TolerationSeconds")]
-pub struct Tolerated {
+pub struct TolerationSeconds {
     pub not_ready: u32,
     pub unreachable: u32,
 }
 
-impl Default for Tolerated {
+impl Default for TolerationSeconds {
     fn default() -> Self {
         Self { not_ready: 300, unreachable: 300 }
     }
@@ -47,7 +46,7 @@ impl Plugin for DefaultTolerationSeconds {
     }
 }
 
-fn add_default_tolerations(pod: &mut Value, defaults: Tolerated) {
+fn add_default_tolerations(pod: &mut Value, defaults: TolerationSeconds) {
     let mut tolerations =
         pod.at("/spec/tolerations").and_then(Value::as_array).cloned().unwrap_or_default();
     let old_len = tolerations.len();
@@ -81,7 +80,10 @@ mod tests {
             "metadata": {"name": "a"},
             "spec": {"tolerations": [{"key": TAINT_KEYS[0], "operator": "Exists"}]},
         });
-        add_default_tolerations(&mut pod, Tolerated { unreachable: 20, ..Tolerated::default() });
+        add_default_tolerations(
+            &mut pod,
+            TolerationSeconds { unreachable: 20, ..TolerationSeconds::default() },
+        );
         let added = json!({
             "key": TAINT_KEYS[1],
             "operator": "Exists",
@@ -94,7 +96,7 @@ mod tests {
         );
         let tolerates_all = json!({"spec": {"tolerations": [{"operator": "Exists"}]}});
         let mut pod = tolerates_all.clone();
-        add_default_tolerations(&mut pod, Tolerated::default());
+        add_default_tolerations(&mut pod, TolerationSeconds::default());
         assert_eq!(pod, tolerates_all);
     }
 }

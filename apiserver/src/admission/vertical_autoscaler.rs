@@ -95,7 +95,7 @@ impl Plugin for VerticalPodAutoscaler {
 
 fn is_standby(storage: &Storage) -> bool {
     let (namespace, name) = STANDBY_CONFIG_MAP;
-    registry::of(&CONFIG_MAPS)
+    registry::find_by_key(&CONFIG_MAPS)
         .is_some_and(|config_maps| storage.get_cached(config_maps, namespace, name).is_ok())
 }
 
@@ -104,9 +104,9 @@ fn is_standby(storage: &Storage) -> bool {
 async fn find_autoscaler(storage: &Storage, namespace: &str, pod: &Value) -> Option<Autoscaler> {
     let resource =
         storage.caches.custom.find(AUTOSCALERS.group, AUTOSCALERS.version, AUTOSCALERS.plural)?;
-    let cache = storage.caches.of(resource).filter(|cache| !cache.is_empty())?;
+    let cache = storage.caches.get(resource).filter(|cache| !cache.is_empty())?;
     let cached: Vec<_> =
-        cache.snapshot().under(&keys::collection(resource, namespace)).cloned().collect();
+        cache.snapshot().with_prefix(&keys::collection(resource, namespace)).cloned().collect();
     if cached.is_empty() || is_standby(storage) {
         return None;
     }
@@ -119,7 +119,7 @@ async fn find_autoscaler(storage: &Storage, namespace: &str, pod: &Value) -> Opt
     let matching: Vec<Autoscaler> = matching
         .filter_map(|object| serde_json::from_slice(&object.encoded.bytes()).ok())
         .collect();
-    target::controlling(matching.iter(), &owners)
+    target::find_controlling_autoscaler(matching.iter(), &owners)
         .filter(|autoscaler| validation::validate(&autoscaler.spec).is_empty())
         .cloned()
 }

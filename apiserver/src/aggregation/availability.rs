@@ -151,10 +151,14 @@ impl ProbeState {
 
 fn check_cached_service(storage: &Storage, target: &Target) -> Option<Availability> {
     let (namespace, name) = target.service.as_ref()?;
-    let service = registry::of(&SERVICES)
+    let service = registry::find_by_key(&SERVICES)
         .and_then(|services| storage.get_cached(services, namespace, name).ok());
     let service = service.map(|service| service.encoded.value());
-    check::check_service(target, service.as_ref(), &outbound::slices(storage, namespace, name))
+    check::check_service(
+        target,
+        service.as_ref(),
+        &outbound::endpoint_slices(storage, namespace, name),
+    )
 }
 
 async fn probe(
@@ -174,7 +178,7 @@ async fn probe(
             return Err(service_failure);
         }
         let tls = tls.map_err(|error| Availability::discovery_failed(&error.into()))?;
-        let addresses = outbound::addresses(&storage, &target)
+        let addresses = outbound::resolve_addresses(&storage, &target)
             .await
             .map_err(|error| Availability::discovery_failed(&error))?;
         let (address, list) = check::fetch_discovery(&addresses, &target, &tls, &path).await?;
@@ -347,7 +351,8 @@ impl Backends {
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let server = handle.server();
     let storage = &server.storage;
-    let cache_of = |key| registry::of(key).and_then(|resource| storage.caches.of(resource));
+    let cache_of =
+        |key| registry::find_by_key(key).and_then(|resource| storage.caches.get(resource));
     let [Some(api_services), Some(service_cache), Some(slices)] =
         [&API_SERVICES, &SERVICES, &ENDPOINT_SLICES].map(cache_of)
     else {

@@ -38,7 +38,7 @@ impl Availability {
 
     /// The condition of a local APIService, which is always available.
     pub fn local() -> Self {
-        let (reason, message) = apiregistration::LOCAL;
+        let (reason, message) = apiregistration::LOCAL_AVAILABLE_CONDITION;
         Self { is_available: true, reason, message: message.to_owned() }
     }
 

@@ -14,8 +14,10 @@ use super::{Extension, Table};
 impl Table {
     /// The priority of a local or aggregated group version.
     fn priority_of(&self, group: &str, version: &str) -> Priority {
-        self.find(group, version)
-            .map_or_else(|| priority::of_served(group, version), |extension| extension.priority)
+        self.find(group, version).map_or_else(
+            || priority::served_priority(group, version),
+            |extension| extension.priority,
+        )
     }
 }
 
@@ -106,7 +108,10 @@ fn add_extensions(
         versions.push(version(extension));
         versions.sort_by_cached_key(|entry| {
             let version = entry["version"].as_str().unwrap_or_default();
-            (Reverse(table.priority_of(&extension.group, version).1), versions::rank(version))
+            (
+                Reverse(table.priority_of(&extension.group, version).1),
+                versions::version_sort_key(version),
+            )
         });
     }
 }
@@ -230,7 +235,7 @@ mod tests {
             (&batch["preferredVersion"]["version"], &batch["kind"]),
             (&json!("v9"), &json!("APIGroup"))
         );
-        let merged = aggregated(discovery::aggregated(&served, false, "v2"), &table);
+        let merged = aggregated(discovery::aggregated_document(&served, false, "v2"), &table);
         let last = merged["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0], json!({ "version": "v1", "freshness": "Stale" }));
         assert_eq!(

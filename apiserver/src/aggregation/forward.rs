@@ -31,14 +31,13 @@ const CONNECTION_LOST: &str = "http2: client connection lost";
 const USER_HEADER_PREFIX: &str = "x-remote-";
 
 /// Serves a request for an aggregated group version.
-#[deprecated(note = "answer=>serve")]
-pub async fn answer(
+pub async fn serve(
     server: &ApiServer,
     call: &Call,
     extension: &Extension,
 ) -> Result<Response<Body>, Status> {
     match &extension.backend {
-        Backend::Metrics => crate::resource_metrics::answer(server, call, extension).await,
+        Backend::Metrics => crate::resource_metrics::handle(server, call, extension).await,
         Backend::Remote(remote) => forward(server, call, remote).await,
     }
 }
@@ -46,8 +45,7 @@ pub async fn answer(
 impl ApiServer {
     /// Whether a request is for a known resource. Keeps arbitrary client-supplied names out of
     /// metric labels.
-    #[deprecated(note = "serves=>is_known_resource")]
-    pub(crate) fn serves(&self, info: &RequestInfo) -> bool {
+    pub(crate) fn is_known_resource(&self, info: &RequestInfo) -> bool {
         let group = info.group.as_str();
         let version = info.version.as_str();
         let plural = info.resource.as_str();
@@ -59,13 +57,15 @@ impl ApiServer {
                 || subresource == "proxy"
                 || resource.subresource(subresource).is_some();
         }
-        self.aggregator.table().find(group, version).is_some_and(|extension| extension.has(plural))
+        self.aggregator
+            .table()
+            .find(group, version)
+            .is_some_and(|extension| extension.has_resource(plural))
     }
 
     /// Whether a request is proxied, so that its body and response are streamed.
     #[must_use]
-    #[deprecated(note = "passes_on=>is_proxied")]
-    pub fn passes_on(&self, info: &RequestInfo) -> bool {
+    pub fn is_proxied(&self, info: &RequestInfo) -> bool {
         let remote = |extension: &Extension| matches!(extension.backend, Backend::Remote(_));
         proxy::is_proxied(info)
             || self.aggregator.table().find_by_path(&info.path).is_some_and(remote)
@@ -88,7 +88,7 @@ async fn forward(
     };
     let connections = &server.aggregator.connections;
     let addresses = connections.order_addresses(
-        outbound::addresses(&server.storage, &remote.target).await.unwrap_or_default(),
+        outbound::resolve_addresses(&server.storage, &remote.target).await.unwrap_or_default(),
     );
     if addresses.is_empty() {
         return unavailable();

@@ -22,4 +22,4 @@ mod tests;
 mod trust;
 
 pub use table::{Aggregator, Backend, Documents, Extension, Remote, Table};
-pub use trust::{Trust, reconciled};
+pub use trust::{Trust, reconcile_config_map};

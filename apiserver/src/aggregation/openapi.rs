@@ -18,8 +18,7 @@ use crate::{
 
 /// Adds aggregated group versions to the OpenAPI v3 index.
 #[must_use]
-#[deprecated(note = "index=>merge_v3_index")]
-pub fn index(mut local: Value, table: &Table) -> Value {
+pub fn merge_v3_index(mut local: Value, table: &Table) -> Value {
     for extension in &table.extensions {
         let url = match &extension.backend {
             Backend::Metrics => Some(format!(
@@ -37,8 +36,7 @@ pub fn index(mut local: Value, table: &Table) -> Value {
 }
 
 /// Serves the OpenAPI v3 document of an aggregated group version.
-#[deprecated(note = "document=>serve_v3_document")]
-pub async fn document(
+pub async fn serve_v3_document(
     server: &ApiServer,
     call: &Call,
     extension: &Extension,
@@ -59,8 +57,9 @@ pub async fn document(
         return Err(Status::no_such_path());
     }
     let tls = remote.tls.as_ref().map_err(|_| unavailable())?;
-    let addresses =
-        outbound::addresses(&server.storage, &remote.target).await.map_err(|_| unavailable())?;
+    let addresses = outbound::resolve_addresses(&server.storage, &remote.target)
+        .await
+        .map_err(|_| unavailable())?;
     let address = addresses.first().ok_or_else(unavailable)?;
     let path = format!("/openapi/v3/{}", extension.path());
     let response =
@@ -76,8 +75,7 @@ pub async fn document(
 /// Merges aggregated APIs into the OpenAPI v2 document. A conflicting definition name gets a
 /// numeric suffix.
 #[must_use]
-#[deprecated(note = "merged_v2=>merge_v2")]
-pub fn merged_v2(mut local: Value, table: &Table) -> Value {
+pub fn merge_v2(mut local: Value, table: &Table) -> Value {
     for extension in &table.extensions {
         let part = match &extension.backend {
             Backend::Metrics => Some(resource_metrics::api::openapi_v2()),

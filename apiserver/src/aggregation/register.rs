@@ -66,7 +66,7 @@ enum Action {
 fn desired_services(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode, Value)> {
     let service = |(group, version): (&str, &str), mode: SyncMode| {
         let name = format!("{version}.{group}");
-        let (group_priority, version_priority) = priority::of_served(group, version);
+        let (group_priority, version_priority) = priority::served_priority(group, version);
         let mut spec = json!({
             "version": version,
             "groupPriorityMinimum": group_priority,
@@ -84,7 +84,7 @@ fn desired_services(custom: &[&'static Resource]) -> BTreeMap<String, (SyncMode,
         });
         (name, (mode, object))
     };
-    let custom = registry::group_versions_of(custom)
+    let custom = registry::distinct_group_versions(custom)
         .into_iter()
         .map(|group_version| service(group_version, SyncMode::Always));
     // `apiregistration.k8s.io` has no APIService of its own.
@@ -134,7 +134,8 @@ fn plan(
 /// Reconciles APIServices until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
     let storage = &handle.server().storage;
-    let Some(cache) = registry::of(&API_SERVICES).and_then(|resource| storage.caches.of(resource))
+    let Some(cache) =
+        registry::find_by_key(&API_SERVICES).and_then(|resource| storage.caches.get(resource))
     else {
         return;
     };
@@ -230,7 +231,7 @@ pub(super) async fn set_availability(
 }
 
 async fn write(storage: &Storage, name: &str, change: impl Fn(&mut Value)) -> Result<(), Status> {
-    let Some(resource) = registry::of(&API_SERVICES) else { return Ok(()) };
+    let Some(resource) = registry::find_by_key(&API_SERVICES) else { return Ok(()) };
     let changed = |mut object: Value| {
         change(&mut object);
         Ok(Mutation::Store(object, KeyClaims::default()))

@@ -27,8 +27,7 @@ pub struct Extension {
 impl Extension {
     /// Whether its discovery document lists the resource.
     #[must_use]
-    #[deprecated(note = "has=>has_resource")]
-    pub fn has(&self, plural: &str) -> bool {
+    pub fn has_resource(&self, plural: &str) -> bool {
         let resources = self.documents.resources.as_ref().and_then(Value::as_array);
         resources.into_iter().flatten().any(|resource| resource["resource"] == plural)
     }

@@ -24,8 +24,7 @@ const PUBLISHED_CAS_PREFIX: &str = "published-cas.kontiki.io/";
 #[derive(Clone, Debug, Default)]
 pub struct Trust {
     /// Client CA bundle, as PEM.
-    #[deprecated(note = "client_authority=>client_ca")]
-    pub client_authority: String,
+    pub client_ca: String,
     /// Resolves the proxy client certificate. If `None`, requests are proxied without one.
     pub identity: Option<Arc<dyn ResolvesClientCert>>,
     /// Request header authentication settings, for both aggregated API servers and this server.
@@ -35,12 +34,11 @@ pub struct Trust {
 impl Trust {
     /// Returns a copy with the CAs from the current TLS configuration.
     #[must_use]
-    #[deprecated(note = "renewed=>with_current_cas")]
-    pub fn renewed(&self, tls: &Tls) -> Self {
+    pub fn with_current_cas(&self, tls: &Tls) -> Self {
         Self {
-            client_authority: String::from_utf8_lossy(&tls.client_authority).into_owned(),
+            client_ca: String::from_utf8_lossy(&tls.client_ca).into_owned(),
             identity: self.identity.clone(),
-            front_proxy: tls.clients.front_proxy().cloned(),
+            front_proxy: tls.client_verifier.front_proxy().cloned(),
         }
     }
 
@@ -49,8 +47,8 @@ impl Trust {
     #[must_use]
     pub fn config_map(&self, server: &str) -> (ResourceKey, Value) {
         let mut data = json!({});
-        if !self.client_authority.is_empty() {
-            data["client-ca-file"] = json!(self.client_authority);
+        if !self.client_ca.is_empty() {
+            data["client-ca-file"] = json!(self.client_ca);
         }
         if let Some(front_proxy) = &self.front_proxy {
             let list = |values: Vec<String>| json!(json!(values).to_string());
@@ -58,7 +56,7 @@ impl Trust {
                 list(names.iter().map(|name| canonical_header_name(name.as_str())).collect())
             };
             let headers = &front_proxy.headers;
-            data["requestheader-client-ca-file"] = json!(front_proxy.authority);
+            data["requestheader-client-ca-file"] = json!(front_proxy.ca_bundle);
             data["requestheader-allowed-names"] = list(front_proxy.allowed_names.clone());
             data["requestheader-username-headers"] = names(&headers.names);
             data["requestheader-uid-headers"] = names(&headers.uids);
@@ -101,8 +99,7 @@ fn canonical_header_name(name: &str) -> String {
 /// published and has stopped trusting. Keeps the entries of other servers. Returns `None` if
 /// nothing changes.
 #[must_use]
-#[deprecated(note = "reconciled=>reconcile_config_map")]
-pub fn reconciled(existing: &Value, desired: &Value) -> Option<Value> {
+pub fn reconcile_config_map(existing: &Value, desired: &Value) -> Option<Value> {
     let mut object = existing.clone();
     let mut published = "";
     for (key, value) in desired["metadata"]["annotations"].as_object().into_iter().flatten() {
@@ -176,22 +173,19 @@ mod tests {
     fn reconcile_adds_missing_entries_and_keeps_existing_ones() {
         let ca_bundle = certificate("front");
         let allowed_names = vec!["front-proxy-client".to_owned()];
-        let front_proxy = Some(Arc::new(FrontProxy {
-            authority: ca_bundle,
-            allowed_names,
-            ..FrontProxy::default()
-        }));
-        let trust = Trust { client_authority: certificate("client"), identity: None, front_proxy };
+        let front_proxy =
+            Some(Arc::new(FrontProxy { ca_bundle, allowed_names, ..FrontProxy::default() }));
+        let trust = Trust { client_ca: certificate("client"), identity: None, front_proxy };
         let (_, desired) = trust.config_map("a");
         assert_eq!(desired["data"]["requestheader-username-headers"], "[\"X-Remote-User\"]");
         assert_eq!(desired["data"]["requestheader-extra-headers-prefix"], "[\"X-Remote-Extra-\"]");
         assert_eq!(desired["data"]["requestheader-allowed-names"], "[\"front-proxy-client\"]");
-        assert_eq!(reconciled(&desired, &desired), None);
+        assert_eq!(reconcile_config_map(&desired, &desired), None);
         let mut existing = desired.clone();
         existing["data"]["client-ca-file"] = json!(certificate("other"));
         existing["data"]["requestheader-allowed-names"] = json!("[\"mine\"]");
         existing["data"].as_object_mut().unwrap().remove("requestheader-group-headers");
-        let repaired = reconciled(&existing, &desired).unwrap();
+        let repaired = reconcile_config_map(&existing, &desired).unwrap();
         assert_eq!(
             repaired["data"]["client-ca-file"],
             certificate("other") + &certificate("client")
@@ -201,22 +195,23 @@ mod tests {
             "[\"mine\",\"front-proxy-client\"]"
         );
         assert_eq!(repaired["data"]["requestheader-group-headers"], "[\"X-Remote-Group\"]");
-        assert_eq!(reconciled(&repaired, &desired), None, "reconciliation is idempotent");
+        assert_eq!(reconcile_config_map(&repaired, &desired), None, "reconciliation is idempotent");
     }
 
     #[test]
     fn server_withdraws_only_the_cas_that_it_published() {
         let bundle = |names: &[&str]| names.iter().copied().map(certificate).collect::<String>();
         let desired = |server: &str, names: &[&str]| {
-            Trust { client_authority: bundle(names), ..Trust::default() }.config_map(server).1
+            Trust { client_ca: bundle(names), ..Trust::default() }.config_map(server).1
         };
-        let both = reconciled(&desired("b", &["other"]), &desired("a", &["old", "new"])).unwrap();
+        let both = reconcile_config_map(&desired("b", &["other"]), &desired("a", &["old", "new"]))
+            .unwrap();
         assert_eq!(both["data"]["client-ca-file"], bundle(&["other", "old", "new"]));
-        let rotated = reconciled(&both, &desired("a", &["new"])).unwrap();
+        let rotated = reconcile_config_map(&both, &desired("a", &["new"])).unwrap();
         assert_eq!(rotated["data"]["client-ca-file"], bundle(&["other", "new"]));
-        let restored = reconciled(&rotated, &desired("b", &["other", "old"])).unwrap();
+        let restored = reconcile_config_map(&rotated, &desired("b", &["other", "old"])).unwrap();
         assert_eq!(
-            reconciled(&restored, &desired("a", &["new"])),
+            reconcile_config_map(&restored, &desired("a", &["new"])),
             None,
             "another server may go on publishing the CA"
         );

@@ -58,16 +58,14 @@ impl Entry {
     }
 
     /// Records the impersonated user and, for constrained impersonation, the verb that allowed it.
-    #[deprecated(note = "impersonates=>record_impersonation")]
-    pub fn impersonates(&self, user: &UserInfo, constraint: Option<String>) {
+    pub fn record_impersonation(&self, user: &UserInfo, constraint: Option<String>) {
         let mut details = self.details.lock();
         details.impersonated = Some(user.clone());
         details.constraint = constraint;
     }
 
     /// Records the authorization decision and its reason.
-    #[deprecated(note = "decided=>record_decision")]
-    pub fn decided(&self, decision: &Decision) {
+    pub fn record_decision(&self, decision: &Decision) {
         let (decision, reason) = match decision {
             Decision::Allow(reason) => ("allow", reason),
             Decision::NoOpinion(reason) | Decision::Deny(reason) => ("forbid", reason),
@@ -97,25 +95,22 @@ impl Entry {
     }
 
     /// Records the request body unless it is too large. `bytes` is its size as received.
-    #[deprecated(note = "sent=>record_request_body")]
-    pub fn sent(&self, body: Value, bytes: usize) {
+    pub fn record_request_body(&self, body: Value, bytes: usize) {
         // Whitespace padding must not keep a body out of the log.
         if bytes > BODY_BYTES_MAX && body.to_string().len() > BODY_BYTES_MAX {
-            self.truncated();
+            self.mark_truncated();
         } else {
             self.details.lock().request = Some(body);
         }
     }
 
     /// Records that a body was omitted because of its size.
-    #[deprecated(note = "truncated=>mark_truncated")]
-    pub fn truncated(&self) {
+    pub fn mark_truncated(&self) {
         self.annotate(TRUNCATED, "true");
     }
 
     /// Makes `Panic` the final stage.
-    #[deprecated(note = "panicked=>mark_panicked")]
-    pub fn panicked(&self) {
+    pub fn mark_panicked(&self) {
         *self.final_stage.lock() = Stage::Panic;
     }
 

@@ -40,8 +40,7 @@ impl Log {
     }
 
     /// Adds a backend that appends JSON lines to a file.
-    #[deprecated(note = "to_file=>with_file")]
-    pub async fn to_file(self, settings: FileSettings) -> std::io::Result<Self> {
+    pub async fn with_file(self, settings: FileSettings) -> std::io::Result<Self> {
         let log_file = LogFile::open(settings).await?;
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(file::write(log_file, receiver, self.errors.clone()));
@@ -50,8 +49,7 @@ impl Log {
 
     /// Adds a webhook backend.
     #[must_use]
-    #[deprecated(note = "to_webhook=>with_webhook")]
-    pub fn to_webhook(self, settings: webhook::Settings) -> Self {
+    pub fn with_webhook(self, settings: webhook::Settings) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         tokio::spawn(webhook::send(settings, receiver, self.errors.clone()));
         Self { webhook: Some(sender), ..self }

@@ -107,7 +107,7 @@ pub(crate) fn record_body(call: &Call) {
     if let Some(entry) = call.audit_entry.as_ref().filter(|entry| entry.level() >= Level::Request)
         && let Some(body_value) = body::parse_raw(call)
     {
-        entry.sent(body_value, call.body.len());
+        entry.record_request_body(body_value, call.body.len());
     }
 }
 
@@ -148,7 +148,7 @@ pub(crate) async fn record_response(
     let recorded = match buffered {
         BufferedBody::Complete(bytes) => decode_body(&head.headers, &bytes),
         BufferedBody::TooLong => {
-            entry.truncated();
+            entry.mark_truncated();
             None
         }
         BufferedBody::Failed => None,

@@ -23,7 +23,8 @@ async fn start_server() -> AuditedServer {
 async fn start_server_with(policy: &str) -> AuditedServer {
     let directory = tempfile::tempdir().unwrap();
     let settings = FileSettings::new(directory.path().join("audit.log"));
-    let log = Log::new(Policy::parse(policy.as_bytes()).unwrap()).to_file(settings).await.unwrap();
+    let log =
+        Log::new(Policy::parse(policy.as_bytes()).unwrap()).with_file(settings).await.unwrap();
     let handle =
         testing::server_with(crate::service::Options { audit: Some(log), ..testing::options() })
             .await;

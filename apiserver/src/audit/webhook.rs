@@ -22,19 +22,18 @@ const ATTEMPTS: u32 = 5;
 pub struct Settings {
     pub server: Server,
     /// Maximum number of events per batch.
-    #[deprecated(note = "batch_max=>batch_max_size")]
-    pub batch_max: usize,
+    pub batch_max_size: usize,
     /// Maximum time to wait for a batch to fill.
-    #[deprecated(note = "wait_max=>batch_max_wait")]
-    pub wait_max: Duration,
+    pub batch_max_wait: Duration,
     /// Initial retry backoff; grows by a factor of 1.5.
-    #[deprecated(note = "pause=>initial_backoff")]
-    pub pause: Duration,
+    pub initial_backoff: Duration,
 }
 
 /// Sends batches until all senders are dropped.
 pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors: Counter) {
-    while let Some(batch) = next_batch(&mut events, settings.batch_max, settings.wait_max).await {
+    while let Some(batch) =
+        next_batch(&mut events, settings.batch_max_size, settings.batch_max_wait).await
+    {
         let count = batch.len();
         let list = json!({
             "kind": "EventList",
@@ -54,7 +53,7 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
 }
 
 async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
-    let mut backoff = settings.pause;
+    let mut backoff = settings.initial_backoff;
     for _ in 1..ATTEMPTS {
         match settings.server.post(list, REQUEST_TIMEOUT).await {
             Ok(_) => return Ok(()),
@@ -122,7 +121,7 @@ mod tests {
         let tick = Duration::from_millis(1);
         let errors = Counter::default();
         send(
-            Settings { server, batch_max: 2, wait_max: tick, pause: tick },
+            Settings { server, batch_max_size: 2, batch_max_wait: tick, initial_backoff: tick },
             receiver,
             errors.clone(),
         )

@@ -59,8 +59,7 @@ impl TokenError {
         ))
     }
 
-    #[deprecated(note = "unknown=>lookup_failed")]
-    fn unknown(status: Status) -> Self {
+    fn lookup_failed(status: Status) -> Self {
         Self::unavailable(&status.message)
     }
 }
@@ -85,8 +84,7 @@ pub struct Authenticated {
     /// Warning to add to the response.
     pub warning: Option<&'static str>,
     /// Audit annotations.
-    #[deprecated(note = "notes=>audit_annotations")]
-    pub notes: EarlyAnnotations,
+    pub audit_annotations: EarlyAnnotations,
     pub credential: Credential,
 }
 
@@ -101,7 +99,7 @@ impl<T: Into<Arc<UserInfo>>> From<T> for Authenticated {
         Self {
             user: user.into(),
             warning: None,
-            notes: EarlyAnnotations::default(),
+            audit_annotations: EarlyAnnotations::default(),
             credential: Credential::Connection,
         }
     }
@@ -114,8 +112,7 @@ pub struct ServiceAccountToken {
     /// Warning to add to the response.
     pub warning: Option<&'static str>,
     /// Audit annotations.
-    #[deprecated(note = "notes=>audit_annotations")]
-    pub notes: EarlyAnnotations,
+    pub audit_annotations: EarlyAnnotations,
 }
 
 /// The ServiceAccount token keys and all configured authentication methods.
@@ -136,8 +133,7 @@ pub struct Authenticator {
     has_controllers: bool,
     /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
     /// extension is disabled.
-    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
-    extended_token_life: Option<Duration>,
+    extended_token_lifetime: Option<Duration>,
     /// Static tokens.
     token_file: TokenFile,
     /// External OIDC issuers.
@@ -168,7 +164,7 @@ impl Authenticator {
             anonymous: Anonymous::Everywhere,
             bootstrap_tokens: false,
             has_controllers: false,
-            extended_token_life: None,
+            extended_token_lifetime: None,
             token_file: TokenFile::default(),
             openid: None,
             webhook: None,
@@ -191,12 +187,11 @@ impl Authenticator {
 
     /// Applies the server's authentication settings.
     #[must_use]
-    #[deprecated(note = "with=>with_settings")]
-    pub fn with(mut self, settings: &Settings) -> Self {
+    pub fn with_settings(mut self, settings: &Settings) -> Self {
         self.anonymous.clone_from(&settings.anonymous);
         self.bootstrap_tokens = settings.bootstrap_tokens;
         self.has_controllers = settings.has_controllers;
-        self.extended_token_life = settings.extended_token_life;
+        self.extended_token_lifetime = settings.extended_token_lifetime;
         self.former_issuers.clone_from(&settings.former_issuers);
         if settings.audiences.is_empty() {
             self.audiences.extend_from_slice(&settings.former_issuers);
@@ -230,9 +225,8 @@ impl Authenticator {
     /// Extended lifetime of auto-mounted pod tokens, which kubelets renew hourly; `None` if
     /// extension is disabled.
     #[must_use]
-    #[deprecated(note = "extended_token_life=>extended_token_lifetime")]
-    pub fn extended_token_life(&self) -> Option<Duration> {
-        self.extended_token_life
+    pub fn extended_token_lifetime(&self) -> Option<Duration> {
+        self.extended_token_lifetime
     }
 
     /// The API server's own audiences.
@@ -260,7 +254,7 @@ impl Authenticator {
         headers: &HeaderMap,
         now: Timestamp,
     ) -> Result<Authenticated, Status> {
-        let has_expired = peer.has_ended(now);
+        let has_expired = peer.has_expired(now);
         if let Some(front_proxy) =
             self.front_proxy.as_ref().filter(|_| peer.is_front_proxy && !has_expired)
             && let Some(user) = front_proxy.headers.user(headers)
@@ -268,14 +262,16 @@ impl Authenticator {
             return Ok(user.into());
         }
         if let Some(user) = peer.user.as_ref().filter(|_| !has_expired) {
-            if let Some(expires_at) = peer.ends {
-                self.metrics.certificates.observe(expires_at.duration_since(now).as_secs_f64());
+            if let Some(expires_at) = peer.expires_at {
+                self.metrics
+                    .certificate_expiration
+                    .observe(expires_at.duration_since(now).as_secs_f64());
             }
             return Ok(Arc::clone(user).into());
         }
         let Some(token) = presented_token(headers)? else {
             // An expired or untrusted certificate is rejected, not treated as anonymous.
-            let is_rejected = has_expired || peer.is_untrusted || !self.anonymous.admits(path);
+            let is_rejected = has_expired || peer.is_untrusted || !self.anonymous.allows(path);
             return if is_rejected {
                 Err(Status::unauthorized())
             } else {
@@ -300,13 +296,15 @@ impl Authenticator {
         if let Some(result) = self.authenticate_user_token(token, now).await {
             return result;
         }
-        match self.token(token, &self.audiences, now).await {
-            Ok(ServiceAccountToken { claims, warning, notes: annotations }) => Ok(Authenticated {
-                user: claims.user().into(),
-                warning,
-                notes: annotations,
-                credential: Credential::ServiceAccount(claims),
-            }),
+        match self.validate_service_account_token(token, &self.audiences, now).await {
+            Ok(ServiceAccountToken { claims, warning, audit_annotations: annotations }) => {
+                Ok(Authenticated {
+                    user: claims.user().into(),
+                    warning,
+                    audit_annotations: annotations,
+                    credential: Credential::ServiceAccount(claims),
+                })
+            }
             Err(invalid @ TokenError::Invalid(_)) => {
                 match self.webhook_user(token, &self.audiences).await {
                     Ok(reviewed) => reviewed
@@ -337,10 +335,10 @@ impl Authenticator {
             return Some(
                 result
                     .map(|user| Authenticated::with_credential(Credential::BootstrapToken, user))
-                    .map_err(TokenError::unknown),
+                    .map_err(TokenError::lookup_failed),
             );
         }
-        for issuer in self.openid.as_ref()?.now().iter() {
+        for issuer in self.openid.as_ref()?.current().iter() {
             if let Some(result) = issuer.user(token, now).await {
                 return Some(
                     result.map(|user| Authenticated::with_credential(Credential::OpenId, user)),
@@ -388,14 +386,13 @@ impl Authenticator {
         let mut hasher = DefaultHasher::new();
         self.keys.hash_ids(&mut hasher);
         if let Some(issuers) = &self.openid {
-            issuers.now().iter().for_each(|issuer| issuer.hash_keys(&mut hasher));
+            issuers.current().iter().for_each(|issuer| issuer.hash_keys(&mut hasher));
         }
         hasher.finish()
     }
 
     /// Validates a ServiceAccount token for `audiences`, including its bound objects.
-    #[deprecated(note = "token=>validate_service_account_token")]
-    pub async fn token(
+    pub async fn validate_service_account_token(
         &self,
         token: &str,
         audiences: &[String],
@@ -413,25 +410,28 @@ impl Authenticator {
             },
             claims => claims,
         };
-        let Some(claims) = claims else { return self.legacy_token(token, audiences, now).await };
+        let Some(claims) = claims else {
+            return self.validate_legacy_token(token, audiences, now).await;
+        };
         let issuer = self
             .former_issuers
             .iter()
             .find(|former_issuer| **former_issuer == claims.iss)
             .unwrap_or(&self.issuer);
         claims
-            .check(issuer, audiences, now)
+            .validate(issuer, audiences, now)
             .map_err(|error| TokenError::invalid(error.to_string()))?;
         if self.is_reserved(&claims.sub) {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
-        let objects_exist =
-            bound::check(&claims.bound, self.objects(), now).await.map_err(TokenError::unknown)?;
+        let objects_exist = bound::check(&claims.bound, self.objects(), now)
+            .await
+            .map_err(TokenError::lookup_failed)?;
         if !objects_exist {
             return Err(TokenError::invalid(INVALIDATED));
         }
         let annotations = self.stale_annotations(&claims, now);
-        Ok(ServiceAccountToken { claims, warning: None, notes: annotations })
+        Ok(ServiceAccountToken { claims, warning: None, audit_annotations: annotations })
     }
 }
 
@@ -456,8 +456,7 @@ impl Authenticator {
 
     /// Validates a legacy Secret-based token, which is valid only for the API server's own
     /// audiences.
-    #[deprecated(note = "legacy_token=>validate_legacy_token")]
-    async fn legacy_token(
+    async fn validate_legacy_token(
         &self,
         token: &str,
         audiences: &[String],
@@ -474,10 +473,10 @@ impl Authenticator {
             return Err(TokenError::invalid(controllers::RESERVED));
         }
         let (secret, service_account) = self.legacy_token_objects(&claims, token).await?;
-        let usage = legacy::used(&secret, &service_account, now);
-        if let Some(day) = &usage.day
+        let usage = legacy::classify_use(&secret, &service_account, now);
+        if let Some(day) = &usage.last_used
             && let Err(status) =
-                self.objects.set_label(&SECRETS, &secret, (legacy::LAST_USED, day)).await
+                self.objects.set_label(&SECRETS, &secret, (legacy::LAST_USED_LABEL, day)).await
         {
             tracing::warn!(
                 namespace = claims.namespace,
@@ -486,7 +485,7 @@ impl Authenticator {
                 "cannot record legacy token use",
             );
         }
-        if let Some(reason) = usage.invalid {
+        if let Some(reason) = usage.rejection {
             self.metrics.invalid.inc();
             return Err(TokenError::Invalid(Cow::Owned(reason)));
         }
@@ -496,17 +495,20 @@ impl Authenticator {
         } else {
             self.metrics.manual.inc()
         };
-        let warning = usage.is_generated.then_some(legacy::GENERATED);
-        let kind =
-            if usage.is_generated { legacy::GENERATED_SECRET } else { legacy::MANUAL_SECRET };
+        let warning = usage.is_generated.then_some(legacy::GENERATED_TOKEN_WARNING);
+        let kind = if usage.is_generated {
+            legacy::GENERATED_SECRET_ANNOTATION
+        } else {
+            legacy::MANUAL_SECRET_ANNOTATION
+        };
         let annotations = EarlyAnnotations(vec![
-            (legacy::SUBJECT, claims.subject()),
+            (legacy::SUBJECT_ANNOTATION, claims.subject()),
             (kind, claims.secret.clone()),
         ]);
         Ok(ServiceAccountToken {
             claims: Arc::new(claims.into_claims(&self.audiences)),
             warning,
-            notes: annotations,
+            audit_annotations: annotations,
         })
     }
 
@@ -525,16 +527,17 @@ impl Authenticator {
             }
         };
         let cached = |key, name| self.objects.get_cached(key, namespace, name);
-        if let Some(objects) =
-            if_valid(cached(&SECRETS, &claims.secret), cached(&SERVICE_ACCOUNTS, &claims.account))
-        {
+        if let Some(objects) = if_valid(
+            cached(&SECRETS, &claims.secret),
+            cached(&SERVICE_ACCOUNTS, &claims.service_account),
+        ) {
             return Ok(objects);
         }
         let fresh = async |key, name: &str| {
-            self.objects.get_latest(key, namespace, name).await.map_err(TokenError::unknown)
+            self.objects.get_latest(key, namespace, name).await.map_err(TokenError::lookup_failed)
         };
         let secret = fresh(&SECRETS, &claims.secret).await?;
-        let service_account = fresh(&SERVICE_ACCOUNTS, &claims.account).await?;
+        let service_account = fresh(&SERVICE_ACCOUNTS, &claims.service_account).await?;
         if_valid(secret, service_account).ok_or(TokenError::invalid(INVALIDATED))
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     Objects,
-    claims::{Bound, Reference},
+    claims::{BoundObjects, Reference},
 };
 
 /// How long a token stays valid after its bound object's `deletionTimestamp`; a terminating pod may
@@ -19,7 +19,7 @@ const DELETION_GRACE: SignedDuration = SignedDuration::from_secs(60);
 
 /// The objects that must exist for a token to be valid, as (resource, namespace, reference). The
 /// node of a pod-bound token need not exist.
-pub(super) fn required_objects(bound: &Bound) -> Vec<(ResourceKey, &str, &Reference)> {
+pub(super) fn required_objects(bound: &BoundObjects) -> Vec<(ResourceKey, &str, &Reference)> {
     let namespace = bound.namespace.as_str();
     let mut required = vec![(resources::SERVICE_ACCOUNTS, namespace, &bound.serviceaccount)];
     required.extend(bound.secret.iter().map(|secret| (resources::SECRETS, namespace, secret)));
@@ -51,7 +51,7 @@ fn end_of_grace(metadata: &Value) -> Option<Timestamp> {
 
 /// The time after which a token is invalid because the cache shows one of its objects as
 /// terminating.
-pub(super) fn deletion_deadline(bound: &Bound, objects: &dyn Objects) -> Option<Timestamp> {
+pub(super) fn deletion_deadline(bound: &BoundObjects, objects: &dyn Objects) -> Option<Timestamp> {
     let cached = required_objects(bound).into_iter().filter_map(|(key, namespace, reference)| {
         objects.get_cached(&key, namespace, &reference.name)
     });
@@ -60,7 +60,11 @@ pub(super) fn deletion_deadline(bound: &Bound, objects: &dyn Objects) -> Option<
 
 /// Checks each bound object in the cache, falling back to the store because another server may have
 /// just created it.
-pub async fn check(bound: &Bound, objects: &dyn Objects, now: Timestamp) -> Result<bool, Status> {
+pub async fn check(
+    bound: &BoundObjects,
+    objects: &dyn Objects,
+    now: Timestamp,
+) -> Result<bool, Status> {
     for (key, namespace, reference) in required_objects(bound) {
         let is_valid = |object: Option<Value>| {
             // A Node has no grace period: its machine is out as soon as its deletion starts.
@@ -122,15 +126,19 @@ mod tests {
     #[test]
     fn pod_bound_token_does_not_require_node() {
         let reference = || Some(Reference::default());
-        let plurals = |bound: &Bound| {
+        let plurals = |bound: &BoundObjects| {
             required_objects(bound).iter().map(|(key, ..)| key.plural).collect::<Vec<_>>()
         };
         assert_eq!(
-            plurals(&Bound { pod: reference(), node: reference(), ..Bound::default() }),
+            plurals(&BoundObjects {
+                pod: reference(),
+                node: reference(),
+                ..BoundObjects::default()
+            }),
             ["serviceaccounts", "pods"]
         );
         assert_eq!(
-            plurals(&Bound { node: reference(), ..Bound::default() }),
+            plurals(&BoundObjects { node: reference(), ..BoundObjects::default() }),
             ["serviceaccounts", "nodes"]
         );
     }

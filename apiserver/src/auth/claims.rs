@@ -24,7 +24,7 @@ pub struct Claims {
     /// Unique token ID.
     pub jti: String,
     #[serde(rename = "kubernetes.io")]
-    pub bound: Bound,
+    pub bound: BoundObjects,
     /// Start of validity, in Unix seconds.
     pub nbf: i64,
     /// The ServiceAccount's user name.
@@ -33,8 +33,7 @@ pub struct Claims {
 
 /// The objects that a token is bound to; it is valid only while they exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated(note = "Bound=>BoundObjects")]
-pub struct Bound {
+pub struct BoundObjects {
     /// Namespace of the ServiceAccount, Pod and Secret.
     pub namespace: String,
     /// The bound Node, or the node of the bound Pod.
@@ -76,8 +75,7 @@ pub enum ClaimsError {
 
 impl Claims {
     /// Validates the issuer, validity period, audiences and subject.
-    #[deprecated(note = "check=>validate")]
-    pub fn check(
+    pub fn validate(
         &self,
         issuer: &str,
         audiences: &[String],
@@ -143,12 +141,12 @@ mod tests {
             jti: "1".into(),
             nbf: 100,
             sub: "system:serviceaccount:a:b".into(),
-            bound: Bound {
+            bound: BoundObjects {
                 namespace: "a".into(),
                 serviceaccount: Reference { name: "b".into(), uid: "u".into() },
                 pod: Some(Reference { name: "p".into(), uid: "v".into() }),
                 node: Some(Reference { name: "n".into(), uid: String::new() }),
-                ..Bound::default()
+                ..BoundObjects::default()
             },
         }
     }
@@ -166,14 +164,16 @@ mod tests {
         for (second, issuer, audience, is_valid) in cases {
             let now = Timestamp::from_second(second).unwrap();
             assert_eq!(
-                claims().check(issuer, &[audience.to_owned()], now).is_ok(),
+                claims().validate(issuer, &[audience.to_owned()], now).is_ok(),
                 is_valid,
                 "{second} {issuer} {audience}"
             );
         }
         let forged = Claims { sub: "system:serviceaccount:kube-system:admin".into(), ..claims() };
         assert!(
-            forged.check("issuer", &["api".into()], Timestamp::from_second(150).unwrap()).is_err()
+            forged
+                .validate("issuer", &["api".into()], Timestamp::from_second(150).unwrap())
+                .is_err()
         );
     }
 
@@ -196,7 +196,11 @@ mod tests {
     fn not_before_tolerates_clock_skew() {
         for second in [99, 40] {
             assert_eq!(
-                claims().check("issuer", &["api".into()], Timestamp::from_second(second).unwrap()),
+                claims().validate(
+                    "issuer",
+                    &["api".into()],
+                    Timestamp::from_second(second).unwrap()
+                ),
                 Ok(()),
                 "{second}"
             );

@@ -14,8 +14,7 @@ use super::UserInfo;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FrontProxy {
     /// The front proxy CA bundle, as PEM.
-    #[deprecated(note = "authority=>ca_bundle")]
-    pub authority: String,
+    pub ca_bundle: String,
     /// Trusted certificate common names; empty allows any.
     pub allowed_names: Vec<String>,
     pub headers: UserHeaders,

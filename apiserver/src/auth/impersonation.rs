@@ -59,8 +59,7 @@ struct ForbiddenAttribute {
 
 impl Impersonation {
     /// Parses the headers; `None` if the request does not use impersonation.
-    #[deprecated(note = "of=>from_headers")]
-    pub fn of(headers: &HeaderMap) -> Result<Option<Self>, Status> {
+    pub fn from_headers(headers: &HeaderMap) -> Result<Option<Self>, Status> {
         let text =
             |value: &http::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
         let mut requested = Self {
@@ -113,7 +112,7 @@ impl Impersonation {
     #[must_use]
     pub fn candidate_modes(&self, user: &UserInfo, request: &Attributes) -> Vec<Mode> {
         let mut candidates = Vec::new();
-        for mode in self.modes(user) {
+        for mode in self.constrained_modes(user) {
             let constraint = format!("impersonate:{mode}");
             let mut permissions = self.permissions(&constraint, AUTHENTICATION_GROUP);
             if mode == ASSOCIATED_NODE {
@@ -143,14 +142,14 @@ impl Impersonation {
             candidates.push(Mode {
                 permissions,
                 forbidden,
-                user: self.clone().user(true),
+                user: self.clone().into_user(true),
                 constraint: Some(constraint),
             });
         }
         candidates.push(Mode {
             permissions: self.permissions("impersonate", ""),
             forbidden: None,
-            user: self.clone().user(false),
+            user: self.clone().into_user(false),
             constraint: None,
         });
         candidates
@@ -158,8 +157,7 @@ impl Impersonation {
 
     /// The constrained modes that apply to the target. For nodes and ServiceAccounts, they allow no
     /// groups, UID or extras.
-    #[deprecated(note = "modes=>constrained_modes")]
-    fn modes(&self, user: &UserInfo) -> Vec<&'static str> {
+    fn constrained_modes(&self, user: &UserInfo) -> Vec<&'static str> {
         let is_name_only = self.uid.is_empty() && self.groups.is_empty() && self.extra.is_empty();
         if let Some(node) = self.node() {
             let associated =
@@ -253,8 +251,7 @@ impl Impersonation {
 
     /// The impersonated user. A node gets the `system:nodes` group implicitly only in a constrained
     /// mode.
-    #[deprecated(note = "user=>into_user")]
-    fn user(self, is_constrained: bool) -> UserInfo {
+    fn into_user(self, is_constrained: bool) -> UserInfo {
         let is_node = is_constrained && self.node().is_some();
         let mut groups = self.groups;
         if is_node {
@@ -299,7 +296,7 @@ mod tests {
         let entries = headers
             .iter()
             .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()));
-        Impersonation::of(&entries.collect())
+        Impersonation::from_headers(&entries.collect())
     }
 
     #[test]
@@ -445,6 +442,6 @@ mod tests {
             ["system:serviceaccounts", "system:serviceaccounts:a", "system:authenticated"]
         );
         let anonymous = parse(&[("Impersonate-User", "system:anonymous")]).unwrap().unwrap();
-        assert_eq!(anonymous.user(false).groups, ["system:unauthenticated"]);
+        assert_eq!(anonymous.into_user(false).groups, ["system:unauthenticated"]);
     }
 }

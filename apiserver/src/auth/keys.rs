@@ -103,21 +103,18 @@ impl Keys {
 
     /// Uses the keys of an external signer.
     #[must_use]
-    #[deprecated(note = "of_signer=>from_signer")]
-    pub fn of_signer(signer: Arc<Signer>) -> Self {
+    pub fn from_signer(signer: Arc<Signer>) -> Self {
         Self { signing: Signing::External(signer), verified: Mutex::default() }
     }
 
     /// Uses the local keys that `files` holds at each call.
     #[must_use]
-    #[deprecated(note = "of_files=>from_files")]
-    pub fn of_files(files: Reloading<Self>) -> Self {
+    pub fn from_files(files: Reloading<Self>) -> Self {
         Self { signing: Signing::Files(files), verified: Mutex::default() }
     }
 
     /// Also trusts the public or private keys in `pem` for verification.
-    #[deprecated(note = "trusting=>with_verification_keys")]
-    pub fn trusting(mut self, pem: &[u8]) -> Result<Self, KeyError> {
+    pub fn with_verification_keys(mut self, pem: &[u8]) -> Result<Self, KeyError> {
         let additional = PublicKey::parse_all(pem)?;
         if let Signing::Local(_, public) = &mut self.signing
             && let Some(public) = Arc::get_mut(public)
@@ -146,7 +143,7 @@ impl Keys {
     fn encode(&self, claims: &impl Serialize) -> Result<String, KeyError> {
         let (key, public) = match &self.signing {
             Signing::Local(key, public) => (key, public),
-            Signing::Files(files) => return files.now().encode(claims),
+            Signing::Files(files) => return files.current().encode(claims),
             Signing::External(_) => return Err(KeyError::External),
         };
         let public_key = public.first().ok_or(KeyError::Unsupported)?;
@@ -233,8 +230,7 @@ impl Keys {
 
     /// The JSON web key set, as `/openid/v1/jwks` serves it.
     #[must_use]
-    #[deprecated(note = "web_keys=>jwks")]
-    pub fn web_keys(&self) -> Value {
+    pub fn jwks(&self) -> Value {
         let public = self.key_set().keys;
         json!({
             "keys": public.iter()
@@ -246,8 +242,7 @@ impl Keys {
 
     /// How long clients may cache the published keys.
     #[must_use]
-    #[deprecated(note = "published_for=>jwks_max_age")]
-    pub fn published_for(&self) -> Duration {
+    pub fn jwks_max_age(&self) -> Duration {
         match &self.signing {
             Signing::Local(..) | Signing::Files(_) => JWKS_MAX_AGE,
             Signing::External(signer) => {
@@ -372,15 +367,19 @@ mod tests {
         let certificate =
             rcgen::CertificateParams::new(Vec::new()).unwrap().self_signed(&other).unwrap();
         for pem in [other.public_key_pem(), other.serialize_pem(), certificate.pem()] {
-            let keys = keys().trusting(pem.as_bytes()).unwrap().trusting(pem.as_bytes()).unwrap();
+            let keys = keys()
+                .with_verification_keys(pem.as_bytes())
+                .unwrap()
+                .with_verification_keys(pem.as_bytes())
+                .unwrap();
             assert_eq!(keys.verify(&token).as_deref(), Some(&Claims::default()));
             assert_eq!(
-                keys.web_keys()["keys"].as_array().map(Vec::len),
+                keys.jwks()["keys"].as_array().map(Vec::len),
                 Some(2),
                 "duplicate keys are published once"
             );
         }
-        assert!(keys().trusting(b"no key").is_err());
+        assert!(keys().with_verification_keys(b"no key").is_err());
     }
 
     #[test]
@@ -397,7 +396,7 @@ mod tests {
         let token = Keys::from_pem(pem.as_bytes()).unwrap().sign(&Claims::default()).unwrap();
         let same = Keys::from_pem(key.serialize_pem().as_bytes()).unwrap();
         assert_eq!(same.verify(&token).as_deref(), Some(&Claims::default()));
-        let trusting = keys().trusting(pem.as_bytes()).unwrap();
+        let trusting = keys().with_verification_keys(pem.as_bytes()).unwrap();
         assert_eq!(trusting.verify(&token).as_deref(), Some(&Claims::default()));
     }
 
@@ -416,9 +415,9 @@ mod tests {
         .unwrap();
         let keys = Keys::from_pem(pair.serialize_pem().as_bytes())
             .unwrap()
-            .trusting(RSA.as_bytes())
+            .with_verification_keys(RSA.as_bytes())
             .unwrap();
-        let published = keys.web_keys();
+        let published = keys.jwks();
         let names: Vec<&str> = published["keys"]
             .as_array()
             .unwrap()
@@ -437,7 +436,7 @@ mod tests {
     #[test]
     fn public_key_is_published_in_jwks_and_discovery() {
         let keys = keys();
-        assert_eq!(keys.web_keys()["keys"][0]["alg"], "ES256");
+        assert_eq!(keys.jwks()["keys"][0]["alg"], "ES256");
         assert_eq!(
             discovery_document("https://a/", "", &keys)["jwks_uri"],
             "https://a/openid/v1/jwks"

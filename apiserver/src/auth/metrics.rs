@@ -41,8 +41,7 @@ pub struct TokenMetrics {
     /// Uses of extended pod tokens after their first hour.
     pub stale: Counter,
     /// Remaining lifetime of the client certificate, observed on each request.
-    #[deprecated(note = "certificates=>certificate_expiration")]
-    pub certificates: Histogram,
+    pub certificate_expiration: Histogram,
 }
 
 impl Default for TokenMetrics {
@@ -56,7 +55,7 @@ impl Default for TokenMetrics {
             invalid,
             valid,
             stale,
-            certificates: Histogram::new(EXPIRATION_BUCKETS),
+            certificate_expiration: Histogram::new(EXPIRATION_BUCKETS),
         }
     }
 }
@@ -99,7 +98,7 @@ impl TokenMetrics {
         registry.register(
             "apiserver_client_certificate_expiration_seconds",
             help,
-            self.certificates.clone(),
+            self.certificate_expiration.clone(),
         );
     }
 }

@@ -54,8 +54,8 @@ fn decode(key: &ResourceKey, object: &Encoded) -> Value {
 #[async_trait]
 impl Objects for StoredObjects {
     fn get_cached(&self, key: &ResourceKey, namespace: &str, name: &str) -> Option<Value> {
-        let resource = registry::of(key)?;
-        let cache = self.storage.caches.of(resource)?;
+        let resource = registry::find_by_key(key)?;
+        let cache = self.storage.caches.get(resource)?;
         cache
             .get(&keys::object(resource, namespace, name))
             .map(|object| decode(key, &object.encoded))
@@ -67,7 +67,7 @@ impl Objects for StoredObjects {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Value>, Status> {
-        let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
+        let resource = registry::find_by_key(key).ok_or_else(Status::no_such_path)?;
         match self.storage.get(resource, namespace, name).await {
             Ok(object) => Ok(Some(decode(key, &object.encoded))),
             Err(status) if status.code == 404 => Ok(None),
@@ -76,8 +76,8 @@ impl Objects for StoredObjects {
     }
 
     fn is_expelled_and_terminating(&self, node: &str) -> bool {
-        let cached = registry::of(&NODES)
-            .and_then(|nodes| self.storage.caches.of(nodes)?.get(&keys::object(nodes, "", node)));
+        let cached = registry::find_by_key(&NODES)
+            .and_then(|nodes| self.storage.caches.get(nodes)?.get(&keys::object(nodes, "", node)));
         cached.is_some_and(|object| object.header.is_deleting) && self.storage.is_expelled(node)
     }
 
@@ -87,7 +87,7 @@ impl Objects for StoredObjects {
         object: &Value,
         (label, value): (&str, &str),
     ) -> Result<(), Status> {
-        let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
+        let resource = registry::find_by_key(key).ok_or_else(Status::no_such_path)?;
         let uid = meta::uid(object);
         let change = |mut stored: Value| {
             if meta::uid(&stored) == uid {

@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 use super::{Authenticator, TokenError, UserInfo};
 
 /// Evaluates a review and returns it with its status set.
-#[deprecated(note = "answer=>evaluate")]
-pub async fn answer(
+pub async fn evaluate(
     authenticator: &Authenticator,
     key: &ResourceKey,
     user: &UserInfo,
@@ -73,7 +72,7 @@ async fn token_status(
             Err(TokenError::Unavailable(status)) => return Err(*status),
         });
     }
-    Ok(match authenticator.token(token, audiences, now).await {
+    Ok(match authenticator.validate_service_account_token(token, audiences, now).await {
         Ok(token) => {
             let claims = &token.claims;
             let token_audiences: Vec<&String> =

@@ -98,8 +98,7 @@ impl Signer {
     }
 
     /// Fetches the initial keys and returns the signer's maximum token lifetime.
-    #[deprecated(note = "begin=>initialize")]
-    pub async fn begin(&self, registry: &mut Registry) -> anyhow::Result<Duration> {
+    pub async fn initialize(&self, registry: &mut Registry) -> anyhow::Result<Duration> {
         self.metrics.register(registry);
         self.fetch(STARTUP_TIMEOUT).await?;
         let rpc = |mut client: Client| async move { client.metadata(pb::MetadataRequest {}).await };
@@ -117,8 +116,7 @@ impl Signer {
     }
 
     /// Refreshes the keys according to the refresh hint, until shutdown.
-    #[deprecated(note = "follow=>refresh_keys")]
-    pub async fn follow(self: Arc<Self>, shutdown: CancellationToken) {
+    pub async fn refresh_keys(self: Arc<Self>, shutdown: CancellationToken) {
         let mut delay = self.cached_keys().refresh_hint;
         while shutdown.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
             let fetched = shutdown.run_until_cancelled(self.fetch(CALL_TIMEOUT)).await;
@@ -175,7 +173,7 @@ impl Signer {
             Ok(signed) => self.assemble_token(signed, &claims).await,
             Err(status) => Err(anyhow!("while signing jwt: {}", plugin::error_message(&status))),
         };
-        self.metrics.signed(code.as_deref(), token.is_ok());
+        self.metrics.record_sign(code.as_deref(), token.is_ok());
         token
     }
 
@@ -230,13 +228,13 @@ impl Signer {
         let response = self.call("FetchKeys", call_timeout, retry_timeout, rpc).await;
         let code = response.as_ref().err().map(|status| plugin::code_name(status.code()));
         let parsed = match response {
-            Ok(response) => read(&response, fetched_at),
+            Ok(response) => parse_keys(&response, fetched_at),
             Err(status) => Err(anyhow!(
                 "while getting externally supported jwt signing keys: {}",
                 plugin::error_message(&status)
             )),
         };
-        self.metrics.fetched(code.as_deref(), parsed.as_ref().ok().map(|(_, time)| *time));
+        self.metrics.record_fetch(code.as_deref(), parsed.as_ref().ok().map(|(_, time)| *time));
         let (keys, _) = parsed?;
         *self.cached_keys.write() = keys;
         Ok(())
@@ -291,8 +289,7 @@ fn check_header(text: &str) -> anyhow::Result<String> {
 }
 
 /// Validates a `FetchKeys` response. Returns the keys and the time at which the signer loaded them.
-#[deprecated(note = "read=>parse_keys")]
-fn read(
+fn parse_keys(
     response: &pb::FetchKeysResponse,
     fetched_at: Instant,
 ) -> anyhow::Result<(CachedKeys, SystemTime)> {

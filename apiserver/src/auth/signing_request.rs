@@ -35,11 +35,9 @@ pub struct SigningRequest {
     /// DNS SANs.
     pub dns_names: Vec<String>,
     /// Number of IP address SANs.
-    #[deprecated(note = "addresses=>ip_address_count")]
-    pub addresses: usize,
+    pub ip_address_count: usize,
     /// Number of other SANs, such as email addresses and URIs.
-    #[deprecated(note = "other_names=>other_name_count")]
-    pub other_names: usize,
+    pub other_name_count: usize,
 }
 
 /// An invalid `spec.request`. The messages are those of Go's parsers.
@@ -147,8 +145,8 @@ pub fn parse(encoded: &str) -> Result<SigningRequest, CsrError> {
         for name in &sans.general_names {
             match name {
                 GeneralName::DNSName(name) => request.dns_names.push((*name).to_owned()),
-                GeneralName::IPAddress(_) => request.addresses += 1,
-                _ => request.other_names += 1,
+                GeneralName::IPAddress(_) => request.ip_address_count += 1,
+                _ => request.other_name_count += 1,
             }
         }
     }

@@ -18,13 +18,12 @@ use uuid::Uuid;
 
 use super::{
     Authenticator,
-    claims::{Bound, Claims, Reference},
+    claims::{BoundObjects, Claims, Reference},
     controllers, user,
 };
 
 /// Audit annotation with the credential ID of the issued token.
-#[deprecated(note = "ISSUED=>ISSUED_CREDENTIAL_ANNOTATION")]
-pub const ISSUED: &str = "authentication.kubernetes.io/issued-credential-id";
+pub const ISSUED_CREDENTIAL_ANNOTATION: &str = "authentication.kubernetes.io/issued-credential-id";
 const GROUP: &str = "authentication.k8s.io";
 const KIND: &str = "TokenRequest";
 const EXPIRATION_SECONDS_DEFAULT: i64 = 3600;
@@ -62,8 +61,7 @@ pub fn set_defaults(request: &mut Value) {
 }
 
 /// Defaults the expiration, `metadata.name` and the audiences.
-#[deprecated(note = "complete=>set_server_defaults")]
-pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) {
+pub fn set_server_defaults(authenticator: &Authenticator, name: &str, request: &mut Value) {
     set_defaults(request);
     if meta::name(request).is_empty() {
         meta::set(request, "name", name);
@@ -75,8 +73,7 @@ pub fn complete(authenticator: &Authenticator, name: &str, request: &mut Value) 
 
 /// Caps the requested lifetime at `max`, unless that is zero. Returns a warning for the client
 /// if it was shortened.
-#[deprecated(note = "shorten=>cap_expiration")]
-pub fn shorten(request: &mut Value, max: Duration) -> Option<String> {
+pub fn cap_expiration(request: &mut Value, max: Duration) -> Option<String> {
     let max = i64::try_from(max.as_secs()).ok().filter(|seconds| *seconds > 0)?;
     let requested =
         request["spec"]["expirationSeconds"].as_i64().filter(|seconds| *seconds > max)?;
@@ -93,8 +90,7 @@ pub struct IssuedToken {
 }
 
 /// Issues a ServiceAccount token.
-#[deprecated(note = "answer=>issue")]
-pub async fn answer(
+pub async fn issue(
     authenticator: &Authenticator,
     namespace: &str,
     name: &str,
@@ -104,7 +100,7 @@ pub async fn answer(
     if authenticator.is_reserved(&user::service_account_name(namespace, name)) {
         return Err(Status::forbidden("", "serviceaccounts", name, controllers::RESERVED));
     }
-    complete(authenticator, name, &mut request);
+    set_server_defaults(authenticator, name, &mut request);
     let spec = Spec::deserialize(&request["spec"])
         .map_err(|error| Status::bad_request(error.to_string()))?;
     let seconds = spec.expiration_seconds;
@@ -130,10 +126,10 @@ pub async fn answer(
         return Err(Status::conflict(GROUP, KIND, name, &message));
     }
     check_expiration(seconds)?;
-    let mut bound = Bound {
+    let mut bound = BoundObjects {
         namespace: namespace.to_owned(),
         serviceaccount: Reference { name: name.to_owned(), uid: actual_uid.clone() },
-        ..Bound::default()
+        ..BoundObjects::default()
     };
     if let Some(object) = &spec.bound_object_ref {
         bind(authenticator, object, &mut bound).await?;
@@ -142,7 +138,7 @@ pub async fn answer(
     let is_for_api =
         spec.audiences.iter().all(|audience| authenticator.audiences().contains(audience));
     let is_pod_token = bound.pod.is_some() && seconds == POD_TOKEN_EXPIRATION_SECONDS && is_for_api;
-    let extended = authenticator.extended_token_life().filter(|_| is_pod_token);
+    let extended = authenticator.extended_token_lifetime().filter(|_| is_pod_token);
     let extended = extended.and_then(|lifetime| i64::try_from(lifetime.as_secs()).ok());
     bound.warnafter = extended.map(|_| issued_at + seconds);
     let claims = Claims {
@@ -190,7 +186,7 @@ fn check_expiration(seconds: i64) -> Result<(), Status> {
 async fn bind(
     authenticator: &Authenticator,
     object: &BoundObject,
-    bound: &mut Bound,
+    bound: &mut BoundObjects,
 ) -> Result<(), Status> {
     // The version is ignored and may be omitted.
     let (group, version) = object.api_version.split_once('/').unwrap_or(("", &object.api_version));

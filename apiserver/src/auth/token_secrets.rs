@@ -48,7 +48,7 @@ pub fn start(storage: Storage, keys: Arc<Keys>, cancel: CancellationToken) {
 }
 
 async fn run(storage: &Storage, keys: &Keys) {
-    let Some(resource) = registry::of(&SECRETS) else { return };
+    let Some(resource) = registry::find_by_key(&SECRETS) else { return };
     let kinds = [SECRETS, SERVICE_ACCOUNTS];
     let [Some(mut secret_events), Some(mut service_account_events)] =
         kinds.map(|key| EventReader::new(storage, &key))
@@ -76,7 +76,7 @@ async fn run(storage: &Storage, keys: &Keys) {
             root_cas
                 .synced_from
                 .insert(key_of(resource, namespace, name), root_cas.current_in(namespace));
-            let result = fill(storage, keys, resource, &secret).await;
+            let result = sync_secret(storage, keys, resource, &secret).await;
             let result = result.inspect_err(|status| {
                 tracing::debug!(
                     namespace,
@@ -103,7 +103,7 @@ struct RootCas {
 impl RootCas {
     fn new(storage: &Storage) -> Option<Self> {
         Some(Self {
-            config_maps: storage.caches.of(registry::of(&CONFIG_MAPS)?)?,
+            config_maps: storage.caches.get(registry::find_by_key(&CONFIG_MAPS)?)?,
             synced_from: BTreeMap::new(),
         })
     }
@@ -142,7 +142,7 @@ struct EventReader {
 
 impl EventReader {
     fn new(storage: &Storage, key: &ResourceKey) -> Option<Self> {
-        Some(Self { cache: storage.caches.of(registry::of(key)?)?, window: None })
+        Some(Self { cache: storage.caches.get(registry::find_by_key(key)?)?, window: None })
     }
 
     /// Events since the last call; `None` on the first call or if events were missed.
@@ -171,7 +171,7 @@ fn affected_secrets(
         secrets
             .cache
             .snapshot()
-            .under(&prefix)
+            .with_prefix(&prefix)
             .filter(|secret| is_token_secret(secret))
             .cloned()
             .collect()
@@ -181,7 +181,7 @@ fn affected_secrets(
     for event in &service_account_events {
         if let Change::Delete(service_account) = &event.change {
             let belongs_to_it = |secret: &Arc<CachedObject>| {
-                legacy::account_of(&secret.encoded.value()) == service_account.name()
+                legacy::service_account_name_of(&secret.encoded.value()) == service_account.name()
             };
             affected.extend(
                 token_secrets_in_namespace(service_account).into_iter().filter(belongs_to_it),
@@ -211,8 +211,7 @@ fn delete_or_mark(mut secret: Value) -> Mutation {
 }
 
 /// Populates a token Secret, or deletes it if its ServiceAccount is gone.
-#[deprecated(note = "fill=>sync_secret")]
-async fn fill(
+async fn sync_secret(
     storage: &Storage,
     keys: &Keys,
     resource: &'static Resource,
@@ -225,13 +224,14 @@ async fn fill(
     let name = meta::name(secret);
     let uid = meta::uid(secret);
     let objects = StoredObjects { storage: storage.clone() };
-    let service_account =
-        objects.get_latest(&SERVICE_ACCOUNTS, namespace, legacy::account_of(secret)).await?;
+    let service_account = objects
+        .get_latest(&SERVICE_ACCOUNTS, namespace, legacy::service_account_name_of(secret))
+        .await?;
     let ca_bundle = objects.get_latest(&CONFIG_MAPS, namespace, ROOT_CA_CONFIG_MAP).await?;
     let ca_bundle = ca_bundle
         .as_ref()
         .map_or("", |config_map| config_map["data"]["ca.crt"].as_str().unwrap_or_default());
-    if legacy::fill(secret, service_account.as_ref(), ca_bundle, |_| Some(String::new()))
+    if legacy::populate_secret(secret, service_account.as_ref(), ca_bundle, |_| Some(String::new()))
         == SecretAction::Nothing
     {
         return Ok(());
@@ -241,9 +241,9 @@ async fn fill(
         // A Secret that was recreated or moved to another ServiceAccount is handled by its own
         // event.
         let is_same = meta::uid(&current) == uid
-            && legacy::account_of(&current) == legacy::account_of(secret);
+            && legacy::service_account_name_of(&current) == legacy::service_account_name_of(secret);
         let action = if is_same {
-            legacy::fill(&current, service_account.as_ref(), ca_bundle, sign)
+            legacy::populate_secret(&current, service_account.as_ref(), ca_bundle, sign)
         } else {
             SecretAction::Nothing
         };
@@ -290,7 +290,7 @@ mod tests {
                 "type": legacy::SECRET_TYPE,
             })
         };
-        let secrets = registry::of(&SECRETS).unwrap();
+        let secrets = registry::find_by_key(&SECRETS).unwrap();
         let storage = &handle.server().storage;
         let find = |name: &str| {
             storage.get_cached(secrets, "default", name).ok().map(|current| current.encoded.value())
@@ -338,8 +338,11 @@ mod tests {
     }
 
     fn stored(handle: &Handle, name: &str) -> Option<Value> {
-        let current =
-            handle.server().storage.get_cached(registry::of(&SECRETS)?, "default", name).ok()?;
+        let current = handle
+            .server()
+            .storage
+            .get_cached(registry::find_by_key(&SECRETS)?, "default", name)
+            .ok()?;
         Some(current.encoded.value())
     }
 

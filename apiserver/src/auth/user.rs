@@ -42,8 +42,7 @@ impl Anonymous {
 
     /// Whether anonymous requests are allowed for `path`.
     #[must_use]
-    #[deprecated(note = "admits=>allows")]
-    pub fn admits(&self, path: &str) -> bool {
+    pub fn allows(&self, path: &str) -> bool {
         match self {
             Self::Everywhere => true,
             Self::Nowhere => false,

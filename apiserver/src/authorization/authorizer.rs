@@ -26,14 +26,13 @@ const NODE_ROLE: &str = "system:node";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BuiltInAuthorizers {
     /// The Node authorizer.
-    #[deprecated(note = "nodes=>node")]
-    pub nodes: bool,
+    pub node: bool,
     /// RBAC.
     pub rbac: bool,
 }
 
 impl BuiltInAuthorizers {
-    pub const ALL: Self = Self { nodes: true, rbac: true };
+    pub const ALL: Self = Self { node: true, rbac: true };
 }
 
 /// State of the RBAC and Node authorizers.
@@ -89,7 +88,7 @@ impl Authorizer {
             }
         };
         let roles = self.roles.read();
-        let Some(node) = self.node_name(user).filter(|_| enabled.nodes) else {
+        let Some(node) = self.node_name(user).filter(|_| enabled.node) else {
             return authorize_rbac(&roles);
         };
         let reference = RoleRef { kind: "ClusterRole".to_owned(), name: NODE_ROLE.to_owned() };
@@ -104,7 +103,7 @@ impl Authorizer {
 
     /// The user's node name, if the user is a node and the Node authorizer is enabled.
     pub(super) fn node_name<'a>(&self, user: &'a UserInfo) -> Option<&'a str> {
-        user::node_name(user).filter(|_| self.enabled.nodes)
+        user::node_name(user).filter(|_| self.enabled.node)
     }
 
     /// Locks the RBAC index for reading.
@@ -144,7 +143,7 @@ mod tests {
             ..Attributes::default()
         };
         assert!(matches!(authorizer.authorize(&node, &attributes), Decision::Allow(_)));
-        authorizer.enabled.nodes = false;
+        authorizer.enabled.node = false;
         assert!(matches!(authorizer.authorize(&node, &attributes), Decision::NoOpinion(_)));
     }
 }

@@ -28,11 +28,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub enum AuthorizerConfig {
     /// The Node authorizer.
-    #[deprecated(note = "Nodes=>Node")]
-    Nodes,
+    Node,
     /// RBAC.
-    #[deprecated(note = "Roles=>Rbac")]
-    Roles,
+    Rbac,
     Webhook(webhook::Settings),
 }
 
@@ -47,23 +45,22 @@ pub struct AuthorizationConfig {
 
 impl Default for AuthorizationConfig {
     fn default() -> Self {
-        Self { order: vec![AuthorizerConfig::Nodes, AuthorizerConfig::Roles], file: None }
+        Self { order: vec![AuthorizerConfig::Node, AuthorizerConfig::Rbac], file: None }
     }
 }
 
 impl AuthorizationConfig {
     /// The enabled built-in authorizers.
     #[must_use]
-    #[deprecated(note = "rules=>built_in_authorizers")]
-    pub fn rules(&self) -> BuiltInAuthorizers {
+    pub fn built_in_authorizers(&self) -> BuiltInAuthorizers {
         built_in_authorizers(&self.order)
     }
 }
 
 fn built_in_authorizers(order: &[AuthorizerConfig]) -> BuiltInAuthorizers {
     BuiltInAuthorizers {
-        nodes: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Nodes)),
-        rbac: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Roles)),
+        node: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Node)),
+        rbac: order.iter().any(|authorizer| matches!(authorizer, AuthorizerConfig::Rbac)),
     }
 }
 
@@ -95,8 +92,8 @@ impl AuthorizerChain {
         let chain =
             Arc::new(Self { steps: RwLock::new(build_steps(&config.order, &metrics)), metrics });
         if let Some((path, text)) = config.file.clone() {
-            chain.metrics.reloads.in_force(&hash(&text));
-            let file = WatchedFile { path, text, built_in: config.rules() };
+            chain.metrics.reloads.set_active_hash(&hash(&text));
+            let file = WatchedFile { path, text, built_in: config.built_in_authorizers() };
             tokio::spawn(poll_file(file, Arc::clone(&chain), shutdown));
         }
         chain
@@ -143,7 +140,7 @@ fn build_steps(order: &[AuthorizerConfig], metrics: &Metrics) -> Arc<[Step]> {
         };
         match steps.last_mut() {
             Some(Step::BuiltIn(merged)) => {
-                merged.nodes |= enabled.nodes;
+                merged.node |= enabled.node;
                 merged.rbac |= enabled.rbac;
             }
             _ => steps.push(Step::BuiltIn(enabled)),
@@ -217,10 +214,10 @@ impl WatchedFile {
                 Err(ReloadError::BuiltInChanged)
             }
         });
-        chain.metrics.reloads.reloaded(order.is_ok(), now);
+        chain.metrics.reloads.record_reload(order.is_ok(), now);
         let new_steps = build_steps(&order?, &chain.metrics);
         *chain.steps.write() = new_steps;
-        chain.metrics.reloads.in_force(&hash(&self.text));
+        chain.metrics.reloads.set_active_hash(&hash(&self.text));
         Ok(())
     }
 }
@@ -291,7 +288,7 @@ mod tests {
             authorized_ttl: second,
             unauthorized_ttl: second,
             timeout: 10 * second,
-            is_strict: denies_on_failure,
+            denies_on_failure,
             conditions: Vec::new(),
         };
         (webhook, AuthorizerConfig::Webhook(settings))
@@ -302,10 +299,10 @@ mod tests {
         for (denies_on_failure, pods_result) in [(true, 500), (false, 200)] {
             let (_webhook, fake_webhook) = fake_webhook(denies_on_failure).await;
             let config = AuthorizationConfig {
-                order: vec![fake_webhook, AuthorizerConfig::Roles],
+                order: vec![fake_webhook, AuthorizerConfig::Rbac],
                 file: None,
             };
-            let settings = Settings { authorities: config, ..Settings::default() };
+            let settings = Settings { authorization: config, ..Settings::default() };
             let handle =
                 testing::server_with(crate::service::Options { settings, ..testing::options() })
                     .await;
@@ -413,7 +410,8 @@ mod tests {
         let mut registry = Registry::default();
         let shutdown = CancellationToken::new();
         let chain = AuthorizerChain::start(&config, "a", &mut registry, shutdown);
-        let mut watched_file = WatchedFile { path: path.clone(), text, built_in: config.rules() };
+        let mut watched_file =
+            WatchedFile { path: path.clone(), text, built_in: config.built_in_authorizers() };
         write(json!([webhook, nodes, roles]));
         watched_file.reload(&chain, Timestamp::UNIX_EPOCH).await.unwrap();
         assert!(chain.has_webhook());

@@ -54,7 +54,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
         let fields = fields.into_iter().map(|(field, type_)| (field.to_owned(), type_)).collect();
         types.insert(format!("kubernetes.{name}"), fields);
     }
-    Environment::new(Arc::new(types)).with("request", object("SubjectAccessReviewSpec"))
+    Environment::new(Arc::new(types)).with_variable("request", object("SubjectAccessReviewSpec"))
 });
 
 /// A compiled match condition.

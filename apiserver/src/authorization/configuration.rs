@@ -176,8 +176,8 @@ impl Validator {
                 );
                 None
             }
-            ("Node", None) => Some(AuthorizerConfig::Nodes),
-            ("RBAC", None) => Some(AuthorizerConfig::Roles),
+            ("Node", None) => Some(AuthorizerConfig::Node),
+            ("RBAC", None) => Some(AuthorizerConfig::Rbac),
             (_, None) => {
                 self.errors.push(FieldError::forbidden(
                     type_field,
@@ -259,7 +259,7 @@ impl Validator {
             authorized_ttl: cache_ttl(authorized_ttl?, webhook.cache_authorized_requests),
             unauthorized_ttl: cache_ttl(unauthorized_ttl?, webhook.cache_unauthorized_requests),
             timeout: timeout?,
-            is_strict: policy? == "Deny",
+            denies_on_failure: policy? == "Deny",
             conditions,
         })
     }
@@ -375,12 +375,12 @@ authorizers:
             kubeconfig.display()
         ));
         let order = order.unwrap();
-        let [AuthorizerConfig::Nodes, AuthorizerConfig::Webhook(webhook), AuthorizerConfig::Roles] =
+        let [AuthorizerConfig::Node, AuthorizerConfig::Webhook(webhook), AuthorizerConfig::Rbac] =
             order.as_slice()
         else {
             panic!("{order:?}");
         };
-        assert!(webhook.is_strict && webhook.conditions.len() == 1);
+        assert!(webhook.denies_on_failure && webhook.conditions.len() == 1);
         let seconds = [webhook.timeout, webhook.authorized_ttl, webhook.unauthorized_ttl]
             .map(|time| time.as_secs());
         assert_eq!(seconds, [3, 0, 10]);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_metrics::{histograms, usual};
+use kontiki_metrics::{default_histogram, histogram_family};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -52,7 +52,7 @@ impl Metrics {
         Self {
             decisions: Family::default(),
             evaluations: Family::default(),
-            duration_seconds: histograms(usual),
+            duration_seconds: histogram_family(default_histogram),
             fail_open: Family::default(),
             exclusions: Family::default(),
             errors: Family::default(),

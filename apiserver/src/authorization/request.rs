@@ -21,7 +21,7 @@ impl ApiServer {
         }
         let decision = self.access.decide(&call.user, &attributes).await?;
         if let Some(entry) = &call.audit_entry {
-            entry.decided(&decision);
+            entry.record_decision(&decision);
         }
         decision
             .into_result(&call.user, &attributes)
@@ -55,7 +55,7 @@ impl ApiServer {
             )
             .await?;
         if let Some(entry) = &call.audit_entry {
-            entry.impersonates(&mode.user, mode.constraint);
+            entry.record_impersonation(&mode.user, mode.constraint);
         }
         call.user = mode.user.into();
         Ok(())

@@ -82,7 +82,7 @@ impl Selector {
         }
         let expression = |requirement: &Value| {
             let selector = json!({ "matchExpressions": [requirement] });
-            At::root(&selector).is_label_selector(&mut Vec::new()).then(|| requirement.clone())
+            At::root(&selector).check_label_selector(&mut Vec::new()).then(|| requirement.clone())
         };
         let (expressions, ignored) = self.parse_requirements(expression);
         ParsedSelector {

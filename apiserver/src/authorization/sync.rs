@@ -29,7 +29,7 @@ pub fn start(
     enabled: BuiltInAuthorizers,
     cancel: CancellationToken,
 ) -> Arc<Authorizer> {
-    let authorizer = Arc::new(Authorizer { enabled: enabled, ..Authorizer::default() });
+    let authorizer = Arc::new(Authorizer { enabled, ..Authorizer::default() });
     let task_authorizer = Arc::clone(&authorizer);
     tokio::spawn(async move {
         tokio::select! {
@@ -45,7 +45,7 @@ async fn run(caches: &Caches, authorizer: &Authorizer) {
     let resource = |(group, plural): &(&str, &str)| -> Option<&'static Resource> {
         registry::find(group, "v1", plural)
     };
-    let watched: Vec<_> = WATCHED.iter().filter_map(|path| caches.of(resource(path)?)).collect();
+    let watched: Vec<_> = WATCHED.iter().filter_map(|path| caches.get(resource(path)?)).collect();
     let mut cursors: Option<Vec<WindowCursor>> = None;
     // The caches may have been filled before this task started.
     revision.mark_changed();

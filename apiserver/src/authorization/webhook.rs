@@ -36,8 +36,7 @@ pub struct Settings {
     pub timeout: Duration,
     /// `failurePolicy: Deny`: a failure rejects the request instead of deferring to the next
     /// authorizer.
-    #[deprecated(note = "is_strict=>denies_on_failure")]
-    pub is_strict: bool,
+    pub denies_on_failure: bool,
     /// Match conditions; a request is sent to the webhook only if all are true.
     pub conditions: Vec<Condition>,
 }
@@ -60,7 +59,7 @@ impl Webhook {
         Decision::Error(Failure {
             error,
             reason: String::new(),
-            is_denial: self.settings.is_strict,
+            is_denial: self.settings.denies_on_failure,
         })
     }
 
@@ -118,7 +117,7 @@ impl Webhook {
             Err(error) => {
                 let error = format!("{error:#}");
                 tracing::warn!(name, error, "cannot call the authorization webhook");
-                if !self.settings.is_strict {
+                if !self.settings.denies_on_failure {
                     self.metrics.record_fail_open(name, result);
                 }
                 return self.failure_decision(error);
@@ -261,19 +260,17 @@ mod tests {
             authorized_ttl: minute,
             unauthorized_ttl: minute,
             timeout: minute,
-            is_strict: false,
+            denies_on_failure: false,
             conditions: Vec::new(),
         };
         let order = vec![
-            AuthorizerConfig::Nodes,
-            AuthorizerConfig::Roles,
+            AuthorizerConfig::Node,
+            AuthorizerConfig::Rbac,
             AuthorizerConfig::Webhook(webhook),
         ];
         let authorization = AuthorizationConfig { order, file: None };
-        let settings = crate::settings::Settings {
-            authorities: authorization,
-            ..crate::settings::Settings::default()
-        };
+        let settings =
+            crate::settings::Settings { authorization, ..crate::settings::Settings::default() };
         let handle =
             testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
         let ann = UserInfo::authenticated("ann", [""; 0]);

@@ -77,7 +77,7 @@ async fn create_and_maintain(handle: Handle, tls: Arc<ReloadingTls>, cancel: Can
     // requests.
     let endpoints_cancel = cancel.child_token();
     let cancel_on_drain = async {
-        endpoints_cancel.run_until_cancelled(options.settings.leaving.cancelled()).await;
+        endpoints_cancel.run_until_cancelled(options.settings.draining.cancelled()).await;
         endpoints_cancel.cancel();
     };
     tokio::join!(
@@ -203,7 +203,7 @@ async fn ensure(handle: &Handle, key: &ResourceKey, object: &Value) -> anyhow::R
         );
     }
     let repaired = match *key {
-        CONFIG_MAPS => aggregation::reconciled(&current, object),
+        CONFIG_MAPS => aggregation::reconcile_config_map(&current, object),
         SERVICE_CIDRS => with_secondary_range(&current, object),
         FLOW_SCHEMAS | PRIORITY_LEVEL_CONFIGURATIONS => {
             flow_control::with_fixed_spec(key.kind, &current)
@@ -230,17 +230,18 @@ fn objects_by_step(options: &Options) -> [Vec<(ResourceKey, Value)>; 2] {
             json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
         (NAMESPACES, object)
     };
-    let mut objects = roles::all();
-    objects.extend(roles::of_controllers());
+    let mut objects = roles::defaults();
+    objects.extend(roles::for_controllers());
     objects.push(service_cidr(networks));
     // DNS uses the tenth address, which a very small range does not have.
     let is_in_range = |(_, service): &(ResourceKey, Value)| {
         let address =
             service["spec"]["clusterIP"].as_str().and_then(|address| address.parse().ok());
-        address.is_some_and(|address| networks.first.contains(address))
+        address.is_some_and(|address| networks.primary.contains(address))
     };
-    objects
-        .extend(services(networks.first, options.advertise.port()).into_iter().filter(is_in_range));
+    objects.extend(
+        services(networks.primary, options.advertise.port()).into_iter().filter(is_in_range),
+    );
     objects.extend(flowcontrol::objects());
     objects.extend(SYSTEM_PRIORITY_CLASSES.map(priority_class));
     [NAMESPACE_NAMES.iter().map(namespace).collect(), objects]

@@ -21,7 +21,7 @@ pub(super) const CAPABILITY: &str = "kontiki.io/policy-peers";
 /// Adds or removes the rule. A write that conflicts is left to the next call.
 pub(super) async fn reconcile(handle: &Handle) -> anyhow::Result<()> {
     let storage = &handle.server().storage;
-    let Some(role) = registry::of(&CLUSTER_ROLES)
+    let Some(role) = registry::find_by_key(&CLUSTER_ROLES)
         .and_then(|resource| storage.get_cached(resource, "", ROLE).ok())
     else {
         return Ok(());
@@ -83,7 +83,7 @@ pub(crate) mod tests {
     /// Creates the default role and its binding.
     pub(crate) async fn create_role(handle: &Handle) {
         for (key, object) in
-            roles::all().into_iter().filter(|(_, object)| object["metadata"]["name"] == ROLE)
+            roles::defaults().into_iter().filter(|(_, object)| object["metadata"]["name"] == ROLE)
         {
             ensure(handle, &key, &object).await.unwrap();
         }

@@ -81,7 +81,7 @@ async fn restore(handle: &Handle, (key, object): &(ResourceKey, Value)) {
 
 fn is_cached(handle: &Handle, (key, object): &(ResourceKey, Value)) -> bool {
     let storage = &handle.server().storage;
-    registry::of(key).is_some_and(|resource| {
+    registry::find_by_key(key).is_some_and(|resource| {
         storage.get_cached(resource, meta::namespace(object), meta::name(object)).is_ok()
     })
 }

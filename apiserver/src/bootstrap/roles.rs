@@ -51,8 +51,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 const AGGREGATE_LABEL_PREFIX: &str = "rbac.authorization.k8s.io/aggregate-to-";
 
 /// Every role and binding, roles first.
-#[deprecated(note = "all=>defaults")]
-pub fn all() -> Vec<(ResourceKey, Value)> {
+pub fn defaults() -> Vec<(ResourceKey, Value)> {
     parse(
         UPSTREAM_ROLES
             .lines()
@@ -62,8 +61,7 @@ pub fn all() -> Vec<(ResourceKey, Value)> {
 }
 
 /// The roles and bindings that the in-process controllers need in addition to [`defaults`].
-#[deprecated(note = "of_controllers=>for_controllers")]
-pub fn of_controllers() -> Vec<(ResourceKey, Value)> {
+pub fn for_controllers() -> Vec<(ResourceKey, Value)> {
     parse(crate::auth::controllers::role_table().iter().map(String::as_str))
 }
 
@@ -237,7 +235,7 @@ mod tests {
     use super::*;
 
     fn find(key: &ResourceKey, name: &str) -> Value {
-        all()
+        defaults()
             .into_iter()
             .find(|(object_key, object)| object_key == key && object["metadata"]["name"] == name)
             .unwrap()
@@ -246,7 +244,7 @@ mod tests {
 
     #[test]
     fn default_roles_match_kubernetes() {
-        assert_eq!(all().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 4);
+        assert_eq!(defaults().iter().filter(|(key, _)| *key == CLUSTER_ROLES).count(), 69 + 4);
         let view = find(&CLUSTER_ROLES, "view");
         assert_eq!(
             view["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"],

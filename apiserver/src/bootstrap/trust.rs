@@ -4,7 +4,7 @@
 //! unavailable webhook could block the write.
 
 use kontiki_api::{object::meta, registry};
-use kontiki_host::reload::POLL;
+use kontiki_host::reload::RELOAD_POLL_INTERVAL;
 
 use super::ensure;
 use crate::{aggregation, auth::certificate::ReloadingTls, service::Handle};
@@ -18,13 +18,13 @@ pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let server = format!("{host}{}", options.advertise);
     loop {
-        let (key, desired) = options.trust.renewed(&tls.now()).config_map(&server);
+        let (key, desired) = options.trust.with_current_cas(&tls.current()).config_map(&server);
         let namespace = meta::namespace(&desired);
         let name = meta::name(&desired);
-        let is_current = registry::of(&key)
+        let is_current = registry::find_by_key(&key)
             .and_then(|resource| storage.get_cached(resource, namespace, name).ok())
             .is_some_and(|cached| {
-                aggregation::reconciled(&cached.encoded.value(), &desired).is_none()
+                aggregation::reconcile_config_map(&cached.encoded.value(), &desired).is_none()
             });
         if !is_current && let Err(error) = ensure(handle, &key, &desired).await {
             tracing::debug!(
@@ -33,6 +33,6 @@ pub async fn publish(handle: &Handle, tls: &ReloadingTls) {
                 "cannot publish the CAs to aggregated API servers"
             );
         }
-        tokio::time::sleep(POLL.mul_f64(rand::random_range(1.0..2.0))).await;
+        tokio::time::sleep(RELOAD_POLL_INTERVAL.mul_f64(rand::random_range(1.0..2.0))).await;
     }
 }

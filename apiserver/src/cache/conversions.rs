@@ -13,7 +13,7 @@ use futures::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use kontiki_api::{
-    custom::{crd::Version, strategy::Served},
+    custom::{crd::Version, strategy::ServedVersion},
     status::Status,
 };
 use parking_lot::Mutex;
@@ -45,21 +45,21 @@ enum State {
 }
 
 impl Entry {
-    fn is_for(&self, served: &Served) -> bool {
-        std::ptr::addr_eq(self.versions.as_ptr(), Arc::as_ptr(&served.definition.versions))
+    fn is_for(&self, served: &ServedVersion) -> bool {
+        std::ptr::addr_eq(self.versions.as_ptr(), Arc::as_ptr(&served.crd.versions))
             && *self.name == *served.version().name
     }
 }
 
-fn set_entry(entries: &mut Vec<Entry>, served: &Served, state: State) {
+fn set_entry(entries: &mut Vec<Entry>, served: &ServedVersion, state: State) {
     entries.retain(|entries| entries.versions.strong_count() > 0 && !entries.is_for(served));
-    let versions = Arc::downgrade(&served.definition.versions);
+    let versions = Arc::downgrade(&served.crd.versions);
     entries.push(Entry { versions, name: served.version().name.as_str().into(), state });
 }
 
 impl ConversionCache {
     /// Returns the cached conversion to a version.
-    pub fn get(&self, served: &Served) -> Option<Arc<CachedObject>> {
+    pub fn get(&self, served: &ServedVersion) -> Option<Arc<CachedObject>> {
         let entries = self.0.lock();
         entries.iter().find(|entries| entries.is_for(served)).and_then(|entries| {
             match &entries.state {
@@ -70,14 +70,14 @@ impl ConversionCache {
     }
 
     /// Caches the conversion to a version.
-    pub fn insert(&self, served: &Served, object: Arc<CachedObject>) {
+    pub fn insert(&self, served: &ServedVersion, object: Arc<CachedObject>) {
         set_entry(&mut self.0.lock(), served, State::Converted(object));
     }
 
     /// Returns the cached conversion, joins one in flight, or starts one with `convert`.
     pub async fn get_or_convert(
         &self,
-        served: &Served,
+        served: &ServedVersion,
         convert: impl FnOnce() -> Conversion,
     ) -> ConversionResult {
         let request = {

@@ -51,8 +51,7 @@ pub struct Caches {
 impl Caches {
     /// The cache of a resource; `None` if it is not stored.
     #[must_use]
-    #[deprecated(note = "of=>get")]
-    pub fn of(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
+    pub fn get(&self, resource: &Resource) -> Option<Arc<ResourceCache>> {
         self.built_in
             .get(&resource.prefix)
             .cloned()
@@ -73,8 +72,10 @@ impl Caches {
     /// Subscribes to change notifications for the given built-in kinds.
     #[must_use]
     pub fn changes_of(&self, kinds: &[ResourceKey]) -> ChangeReceiver {
-        self.subscribers
-            .add(kinds.iter().filter_map(|key| self.of(registry::of(key)?)), self.revision())
+        self.subscribers.add(
+            kinds.iter().filter_map(|key| self.get(registry::find_by_key(key)?)),
+            self.revision(),
+        )
     }
 
     /// Publishes that every cache is complete up to `synced_revision`, and wakes subscribers.
@@ -120,7 +121,7 @@ impl Caches {
             let custom_and_scope = |resource: &Resource| {
                 (resource.strategy.custom().is_some(), resource.key.namespaced)
             };
-            let is_built_in = registry::of(&cache.resource.key)
+            let is_built_in = registry::find_by_key(&cache.resource.key)
                 .is_some_and(|built_in| built_in.prefix == *prefix);
             let desired = desired.get(prefix.as_str());
             let is_retained = is_built_in
@@ -227,7 +228,7 @@ impl Caches {
                 .map(|last| [&last.key[..], b"\0"].concat().into());
             for key_value in response.kvs {
                 let Ok(key) = std::str::from_utf8(&key_value.key) else { continue };
-                self.encryption.unlock(&key_value.value).await;
+                self.encryption.load_seed(&key_value.value).await;
                 match self.decode(cache, key, &key_value) {
                     Ok(object) => objects.push(object),
                     Err(error) => {
@@ -283,7 +284,7 @@ pub fn start(kv: Arc<dyn Kv>, encryption: Encryption, cancel: CancellationToken)
         (resource.prefix.clone(), Arc::new(ResourceCache::new(resource, resource.prefix.clone())))
     };
     let by_prefix: BTreeMap<String, Arc<ResourceCache>> = stored.map(cache).collect();
-    let crds = registry::of(&CUSTOM_RESOURCE_DEFINITIONS)
+    let crds = registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS)
         .and_then(|key| by_prefix.get(&key.prefix))
         .cloned();
     let built_in = by_prefix.clone().into_iter().collect();
@@ -358,7 +359,7 @@ async fn watch_store(kv: &dyn Kv, caches: &Caches) -> Result<(), Error> {
         for events in response.events.chunk_by(have_same_revision) {
             for event in events {
                 if let Some(key_value) = &event.kv {
-                    caches.encryption.unlock(&key_value.value).await;
+                    caches.encryption.load_seed(&key_value.value).await;
                 }
             }
             caches.apply(events);

@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn log_returns_none_outside_its_scope_or_retention() {
-        let pods = registry::of(&PODS).unwrap();
+        let pods = registry::find_by_key(&PODS).unwrap();
         let field = node_field_index(pods).unwrap();
         let mut log = NodeChanges::new(field);
         let start = Instant::now();

@@ -8,7 +8,7 @@ use std::sync::{
 use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_api::{
-    custom::strategy::Served,
+    custom::strategy::ServedVersion,
     object::{Encoded, Header, ObjectError, SectionName, Templates},
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
@@ -135,9 +135,9 @@ impl CachedObject {
     #[must_use]
     pub fn row(&self, resource: &Resource, now: Timestamp) -> Arc<Row> {
         let mut cached_row = self.representations().row.lock();
-        cached_row.take_if(|row| !row.is_true(resource, now));
+        cached_row.take_if(|row| !row.is_valid(resource, now));
         Arc::clone(
-            cached_row.get_or_insert_with(|| Arc::new(Row::of(resource, &self.encoded, now))),
+            cached_row.get_or_insert_with(|| Arc::new(Row::new(resource, &self.encoded, now))),
         )
     }
 
@@ -149,7 +149,7 @@ impl CachedObject {
 
     /// The object in a served version, if the conversion is cached or known to be unnecessary.
     #[must_use]
-    pub fn cached_conversion(self: &Arc<Self>, served: &Served) -> Option<Arc<Self>> {
+    pub fn cached_conversion(self: &Arc<Self>, served: &ServedVersion) -> Option<Arc<Self>> {
         if self.is_served_as_stored(served) {
             Some(Arc::clone(self))
         } else {
@@ -160,13 +160,13 @@ impl CachedObject {
     /// Whether serving the object in this version is known to need no pruning, defaulting or
     /// conversion.
     #[must_use]
-    pub fn is_served_as_stored(&self, served: &Served) -> bool {
+    pub fn is_served_as_stored(&self, served: &ServedVersion) -> bool {
         self.served_as_stored.load(Ordering::Relaxed) == served.version().serial
     }
 
     /// Records that this version serves the stored bytes unchanged. This is the common case, so it
     /// does not allocate.
-    pub fn set_served_as_stored(&self, served: &Served) {
+    pub fn set_served_as_stored(&self, served: &ServedVersion) {
         self.served_as_stored.store(served.version().serial, Ordering::Relaxed);
     }
 
@@ -198,7 +198,7 @@ impl CachedObject {
     /// so they are extracted on demand.
     fn custom_matches_selectors(
         &self,
-        served: &Served,
+        served: &ServedVersion,
         labels: &LabelSelector,
         fields: &FieldSelector,
     ) -> bool {
@@ -231,7 +231,7 @@ impl CachedObject {
         labels: &LabelSelector,
         fields: &FieldSelector,
     ) -> bool {
-        if let Some(served) = resource.strategy.custom().filter(|_| fields.looks_inside()) {
+        if let Some(served) = resource.strategy.custom().filter(|_| fields.needs_object_fields()) {
             return self.custom_matches_selectors(&served, labels, fields);
         }
         let value_of = |path: &str| match path {
@@ -278,7 +278,7 @@ pub(super) fn decode_shared(
     templates: Option<&Mutex<Templates>>,
     previous: Option<&CachedObject>,
 ) -> Result<CachedObject, DecodeError> {
-    let decrypted = encryption.open(resource, key, stored)?;
+    let decrypted = encryption.decrypt(resource, key, stored)?;
     let unsplit = Encoded::from_stored(&decrypted.value, revision)?;
     let split = templates.and_then(|templates| {
         unsplit.split(&mut templates.lock(), previous.map(|previous| &previous.encoded))
@@ -291,7 +291,7 @@ pub(super) fn decode_shared(
         Some(_) => encoded.json_of(&[SectionName::Metadata, SectionName::Status]),
         None => encoded.json_of(&[SectionName::Metadata, SectionName::Spec, SectionName::Status]),
     };
-    let (header, parts) = Header::decode(&json, strategy.selected_parts())?;
+    let (header, parts) = Header::decode(&json, strategy.selector_paths())?;
     let values =
         strategy.selectable_fields().iter().enumerate().map(|(position, path)| match same_spec {
             Some(previous) if path.starts_with("spec.") => {

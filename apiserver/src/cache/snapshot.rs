@@ -107,8 +107,7 @@ impl Snapshot {
     }
 
     /// The objects whose keys begin with a prefix, which ends with a slash.
-    #[deprecated(note = "under=>with_prefix")]
-    pub fn under<'a>(
+    pub fn with_prefix<'a>(
         &'a self,
         prefix: &str,
     ) -> impl Iterator<Item = &'a Arc<CachedObject>> + use<'a> {
@@ -227,7 +226,7 @@ mod tests {
         Arc::new(
             decode_object(
                 &Encryption::default(),
-                registry::of(&PODS).unwrap(),
+                registry::find_by_key(&PODS).unwrap(),
                 key,
                 &stored.into(),
                 1,
@@ -246,7 +245,7 @@ mod tests {
     /// label and two share another.
     #[test]
     fn label_query_skips_non_matching_pods() {
-        let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
+        let mut snapshot = Snapshot::new(registry::find_by_key(&PODS).unwrap());
         for index in 0..5000 {
             let labels = json!({"all": "yes", "app": (index % 2500).to_string()});
             snapshot.insert(&labelled_pod(&format!("/registry/pods/a/{index:04}"), "", &labels));
@@ -272,7 +271,7 @@ mod tests {
             changes in prop::collection::vec((key(), prop::option::weighted(0.8, (0..12_u8, 0..3_u8))), 0..400),
             start in key(),
         ) {
-            let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
+            let mut snapshot = Snapshot::new(registry::find_by_key(&PODS).unwrap());
             for (key, labels) in changes {
                 match labels {
                     Some((x, y)) => snapshot.insert(&labelled_pod(&key, "", &json!({
@@ -288,7 +287,7 @@ mod tests {
                 let is_selected = |object: &&Arc<CachedObject>| selector.matches(&object.header.labels);
                 for (prefix, start) in [("/registry/pods/", "/registry/pods/"), (namespace, &start)] {
                     let found = snapshot.candidates(&WatchScope::Everything, &selector, prefix, start).filter(is_selected);
-                    let all = snapshot.under(prefix).filter(|object| &*object.key >= start).filter(is_selected);
+                    let all = snapshot.with_prefix(prefix).filter(|object| &*object.key >= start).filter(is_selected);
                     prop_assert_eq!(
                         found.map(|object| &object.key).collect::<Vec<_>>(),
                         all.map(|object| &object.key).collect::<Vec<_>>(),
@@ -304,7 +303,7 @@ mod tests {
             changes in prop::collection::vec((key(), prop::option::weighted(0.7, 0..NODES.len())), 0..300),
             (object_key, start) in (key(), key()),
         ) {
-            let mut snapshot = Snapshot::new(registry::of(&PODS).unwrap());
+            let mut snapshot = Snapshot::new(registry::find_by_key(&PODS).unwrap());
             let mut model = BTreeMap::new();
             for (key, node) in changes {
                 match node {

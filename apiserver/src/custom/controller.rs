@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use kontiki_api::{
     custom::{
         crd::{CLEANUP_FINALIZER, Names, has_condition},
-        names::{Taken, reconcile},
+        names::{UsedNames, reconcile},
     },
     object::{meta, set_condition, text},
     registry::{self, Resource},
@@ -39,8 +39,8 @@ const FIELD_MANAGER: &str = "kube-apiserver";
 
 /// Reconciles CRDs until cancelled.
 pub async fn run(handle: Handle, cancel: CancellationToken) {
-    let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
-    let Some(cache) = handle.server().storage.caches.of(resource) else { return };
+    let Some(resource) = registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
+    let Some(cache) = handle.server().storage.caches.get(resource) else { return };
     let mut updates = handle.server().storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let mut summaries = CrdSummaries::default();
     let mut synced_version = None;
@@ -122,8 +122,8 @@ impl CrdSummaries {
     }
 
     /// The names accepted for the other CRDs in the same group.
-    fn used_names(&self, crd: &Value) -> Taken {
-        let mut used_names = Taken::default();
+    fn used_names(&self, crd: &Value) -> UsedNames {
+        let mut used_names = UsedNames::default();
         for other in self
             .0
             .values()
@@ -187,7 +187,7 @@ async fn accept_names(
     handle: &Handle,
     resource: &'static Resource,
     crd: &Value,
-    used_names: &Taken,
+    used_names: &UsedNames,
 ) -> Result<Names, Status> {
     let now = Timestamp::now();
     let next = reconcile(crd, used_names, now);

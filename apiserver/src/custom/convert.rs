@@ -9,7 +9,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use anyhow::Context;
 use futures::{FutureExt, future::try_join_all};
 use kontiki_api::{
-    custom::{crd::Definition, strategy::Served},
+    custom::{crd::Crd, strategy::ServedVersion},
     object::{Encoded, stored_bytes},
     registry::Resource,
     status::Status,
@@ -34,12 +34,12 @@ fn api_version(object: &Value) -> &str {
 
 /// Applies the defaults of the version in which the object is stored. The served version's defaults
 /// are not applied after conversion.
-fn apply_stored_defaults(served: &Served, mut object: Value) -> Result<Value, Status> {
+fn apply_stored_defaults(served: &ServedVersion, mut object: Value) -> Result<Value, Status> {
     let stored_version = api_version(&object).rsplit('/').next().unwrap_or_default();
     let stored_version =
-        served.definition.versions.iter().position(|version| version.name == stored_version);
+        served.crd.versions.iter().position(|version| version.name == stored_version);
     if let Some(stored_version) =
-        stored_version.and_then(|index| Served::new(&served.definition, index))
+        stored_version.and_then(|index| ServedVersion::new(&served.crd, index))
     {
         stored_version.clean_stored(&mut object)?;
     }
@@ -47,8 +47,8 @@ fn apply_stored_defaults(served: &Served, mut object: Value) -> Result<Value, St
 }
 
 /// Whether serving the object in this version requires the conversion webhook.
-fn needs_webhook(served: &Served, object: &CachedObject) -> bool {
-    served.definition.webhook.is_some() && object.encoded.api_version() != served.api_version()
+fn needs_webhook(served: &ServedVersion, object: &CachedObject) -> bool {
+    served.crd.webhook.is_some() && object.encoded.api_version() != served.api_version()
 }
 
 fn single_object(results: Vec<Arc<CachedObject>>) -> Result<Arc<CachedObject>, Status> {
@@ -67,8 +67,7 @@ impl Storage {
         if api_version(&object) == desired_version {
             return Ok(object);
         }
-        let mut converted =
-            self.convert(&served.definition, &desired_version, vec![object]).await?;
+        let mut converted = self.convert(&served.crd, &desired_version, vec![object]).await?;
         let mut object = converted.pop().unwrap_or_default();
         served.prune(&mut object)?;
         Ok(object)
@@ -83,15 +82,15 @@ impl Storage {
         let Some(served) = resource.strategy.custom() else { return Ok(Cow::Borrowed(object)) };
         let served_version = &served.version().name;
         let storage = served
-            .definition
+            .crd
             .versions
             .iter()
             .position(|version| version.storage && version.name != *served_version);
-        let Some(storage) = storage.and_then(|index| Served::new(&served.definition, index)) else {
+        let Some(storage) = storage.and_then(|index| ServedVersion::new(&served.crd, index)) else {
             return Ok(Cow::Borrowed(object));
         };
         let mut converted =
-            self.convert(&served.definition, &storage.api_version(), vec![object.clone()]).await?;
+            self.convert(&served.crd, &storage.api_version(), vec![object.clone()]).await?;
         let mut object = converted.pop().unwrap_or_default();
         storage.prune(&mut object)?;
         Ok(Cow::Owned(object))
@@ -167,21 +166,20 @@ impl Storage {
     /// Converts cached objects and caches the results.
     async fn convert_and_cache(
         &self,
-        served: &Served,
+        served: &ServedVersion,
         objects: Vec<Arc<CachedObject>>,
     ) -> Result<Vec<Arc<CachedObject>>, Status> {
         let desired_version = served.api_version();
         let mut results = Vec::with_capacity(objects.len());
         // Webhook calls are batched. Without a webhook, decode one object at a time to save memory.
-        let batch_size = if served.definition.webhook.is_some() { objects.len().max(1) } else { 1 };
+        let batch_size = if served.crd.webhook.is_some() { objects.len().max(1) } else { 1 };
         for objects in objects.chunks(batch_size) {
             let decoded = objects
                 .iter()
                 .map(|object| apply_stored_defaults(served, object.encoded.value()))
                 .collect::<Result<_, _>>()?;
-            for (object, mut converted) in objects
-                .iter()
-                .zip(self.convert(&served.definition, &desired_version, decoded).await?)
+            for (object, mut converted) in
+                objects.iter().zip(self.convert(&served.crd, &desired_version, decoded).await?)
             {
                 if object.encoded.api_version() != desired_version {
                     served.prune(&mut converted)?;
@@ -196,7 +194,7 @@ impl Storage {
     /// sent to the webhook.
     pub(crate) async fn convert(
         &self,
-        crd: &Definition,
+        crd: &Crd,
         desired_version: &str,
         objects: Vec<Value>,
     ) -> Result<Vec<Value>, Status> {
@@ -216,7 +214,7 @@ impl Storage {
 
     async fn convert_by_webhook(
         &self,
-        crd: &Definition,
+        crd: &Crd,
         conversion: &Value,
         desired_version: &str,
         objects: Vec<Value>,
@@ -291,7 +289,7 @@ impl Storage {
 
 /// Caches a conversion result on the source object and returns it.
 fn cache_conversion(
-    served: &Served,
+    served: &ServedVersion,
     object: &Arc<CachedObject>,
     converted: &Value,
 ) -> Result<Arc<CachedObject>, Status> {

@@ -31,7 +31,7 @@ pub async fn delete_objects(
     storage.catch_up().await?;
     let Some(resource) = storage.caches.custom.table().stored(name) else { return Ok(true) };
     storage.check_readable(resource, &resource.prefix)?;
-    let objects = storage.caches.of(resource).map(|cache| cache.snapshot()).unwrap_or_default();
+    let objects = storage.caches.get(resource).map(|cache| cache.snapshot()).unwrap_or_default();
     // Another server may have finished the cleanup, and the CRD may have been recreated. Checking
     // the UID after taking the snapshot proves that the objects belong to the terminating CRD.
     if storage.get(crd_resource, "", name).await?.uid() != meta::uid(crd) {
@@ -43,7 +43,7 @@ pub async fn delete_objects(
         try_join_all(batch.iter().map(|object| delete_object(storage, resource, object))).await?;
     }
     storage.catch_up().await?;
-    Ok(storage.caches.of(resource).is_none_or(|cache| cache.snapshot().is_empty()))
+    Ok(storage.caches.get(resource).is_none_or(|cache| cache.snapshot().is_empty()))
 }
 
 async fn delete_object(

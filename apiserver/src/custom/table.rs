@@ -6,7 +6,7 @@ use std::{
 };
 
 use kontiki_api::{
-    custom::{crd::Definition, resource::Entries, versions},
+    custom::{crd::Crd, resource::Entries, versions},
     registry::{self, Resource},
 };
 use parking_lot::RwLock;
@@ -36,7 +36,7 @@ pub struct Table {
 #[derive(Clone)]
 struct CrdEntry {
     revision: i64,
-    definition: Arc<Definition>,
+    definition: Arc<Crd>,
     resources: Vec<&'static Resource>,
     /// The resource for direct access to stored objects. Set once the CRD is established.
     stored: Option<&'static Resource>,
@@ -102,17 +102,22 @@ impl CustomResources {
             table.crds.insert(name, entry);
         }
         table.resources.sort_by_key(|resource| {
-            (resource.key.group, versions::rank(resource.key.version), resource.key.plural)
+            (
+                resource.key.group,
+                versions::version_sort_key(resource.key.version),
+                resource.key.plural,
+            )
         });
         let table = Arc::new(table);
         *self.table.write() = Arc::clone(&table);
         table
     }
 
-    fn parse_crd(&self, object: &CachedObject, previous: Option<&Definition>) -> CrdEntry {
-        let crd = Arc::new(Definition::parse_after(&object.encoded.value(), previous));
-        let mut resources = if crd.is_served { self.entries.of(&crd) } else { Vec::new() };
-        resources.retain(|resource| registry::of(&resource.key).is_none());
+    fn parse_crd(&self, object: &CachedObject, previous: Option<&Crd>) -> CrdEntry {
+        let crd = Arc::new(Crd::parse_reusing(&object.encoded.value(), previous));
+        let mut resources =
+            if crd.is_served { self.entries.served_resources(&crd) } else { Vec::new() };
+        resources.retain(|resource| registry::find_by_key(&resource.key).is_none());
         let stored = if crd.is_served { self.entries.stored(&crd) } else { None };
         // A built-in kind with the same storage prefix takes precedence.
         let stored = stored.filter(|stored| {

@@ -90,7 +90,7 @@ fn foo_crd() -> Value {
 /// Waits until the CRD satisfies `predicate`, checking at every revision.
 async fn wait_for_crd(handle: &Handle, predicate: impl Fn(Option<&Value>) -> bool) {
     let storage = &handle.server().storage;
-    let resource = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
+    let resource = registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
     let mut revision = storage.caches.revision();
     let wait = async {
         loop {

@@ -16,8 +16,7 @@ pub const ENCRYPTED_PREFIX: &[u8] = b"k8s:enc:";
 
 /// A decrypted value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated(note = "Opened=>Decrypted")]
-pub struct Opened {
+pub struct Decrypted {
     pub value: Bytes,
     /// Whether the value should be rewritten with the current provider and key.
     pub stale: bool,
@@ -66,8 +65,7 @@ impl Chain {
     }
 
     /// Encrypts a value with the first provider and prepends its prefix.
-    #[deprecated(note = "seal=>encrypt")]
-    pub fn seal(
+    pub fn encrypt(
         &self,
         value: &Bytes,
         context: TransformContext<'_>,
@@ -83,7 +81,9 @@ impl Chain {
                 .map(Bytes::from)
                 .map_err(TransformError::Cipher),
             Provider::Keys(keys) => keys.seal(value, context),
-            Provider::Kms(service) => service.seal(value, context.key.as_bytes(), Timestamp::now()),
+            Provider::Kms(service) => {
+                service.encrypt(value, context.key.as_bytes(), Timestamp::now())
+            }
         };
         context.metrics.record_transform(
             context.resource,
@@ -101,19 +101,18 @@ impl Chain {
     }
 
     /// Decrypts a stored value, trying in order every provider whose prefix matches.
-    #[deprecated(note = "open=>decrypt")]
-    pub fn open(
+    pub fn decrypt(
         &self,
         stored: &Bytes,
         context: TransformContext<'_>,
-    ) -> Result<Opened, TransformError> {
+    ) -> Result<Decrypted, TransformError> {
         let started_at = Instant::now();
         let mut errors: Vec<TransformError> = Vec::new();
         for (index, (prefix, provider)) in self.providers_by_prefix.iter().enumerate() {
             if !stored.starts_with(prefix.as_bytes()) {
                 continue;
             }
-            let decrypted = provider.open(&stored.slice(prefix.len()..), context);
+            let decrypted = provider.decrypt(&stored.slice(prefix.len()..), context);
             // The identity provider's empty prefix also matches encrypted values. Ignore its error,
             // so that plaintext and encrypted values can coexist while encryption is turned on or
             // off.
@@ -130,7 +129,7 @@ impl Chain {
             );
             match decrypted {
                 Ok(decrypted) => {
-                    return Ok(Opened { stale: decrypted.stale || index > 0, ..decrypted });
+                    return Ok(Decrypted { stale: decrypted.stale || index > 0, ..decrypted });
                 }
                 Err(error) if errors.iter().any(|other| other.to_string() == error.to_string()) => {
                 }
@@ -154,28 +153,27 @@ impl Chain {
 }
 
 impl Provider {
-    #[deprecated(note = "open=>decrypt")]
-    fn open(
+    fn decrypt(
         &self,
         stored: &Bytes,
         context: TransformContext<'_>,
-    ) -> Result<Opened, TransformError> {
+    ) -> Result<Decrypted, TransformError> {
         match self {
             Self::Identity => read_plaintext(stored),
             Self::Key(cipher) => {
                 let value = cipher.decrypt(stored, context.key.as_bytes())?;
-                Ok(Opened { value: value.into(), stale: false })
+                Ok(Decrypted { value: value.into(), stale: false })
             }
-            Self::Keys(keys) => keys.open(stored, context),
-            Self::Kms(service) => service.open(stored, context.key.as_bytes()),
+            Self::Keys(keys) => keys.decrypt(stored, context),
+            Self::Kms(service) => service.decrypt(stored, context.key.as_bytes()),
         }
     }
 }
 
 /// Returns a plaintext value unchanged, and rejects an encrypted one.
-pub fn read_plaintext(stored: &Bytes) -> Result<Opened, TransformError> {
+pub fn read_plaintext(stored: &Bytes) -> Result<Decrypted, TransformError> {
     if stored.starts_with(ENCRYPTED_PREFIX) {
         return Err(TransformError::UnexpectedCiphertext);
     }
-    Ok(Opened { value: stored.clone(), stale: false })
+    Ok(Decrypted { value: stored.clone(), stale: false })
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kontiki_api::{decode::read_base64, field::FieldError};
+use kontiki_api::{decode::decode_base64, field::FieldError};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -93,8 +93,7 @@ struct Key {
 pub struct Rules {
     chains: Vec<(GroupResource, Chain)>,
     /// KMS providers, in configuration order.
-    #[deprecated(note = "services=>kms_services")]
-    pub services: Vec<Arc<kms::Service>>,
+    pub kms_services: Vec<Arc<kms::Service>>,
 }
 
 impl Rules {
@@ -115,16 +114,16 @@ impl Rules {
         }
         let providers = file.resources.iter().flat_map(|rule| &rule.providers);
         let services = providers
-            .filter_map(|provider| provider.kms.as_ref()?.address())
+            .filter_map(|provider| provider.kms.as_ref()?.plugin_config())
             .map(kms::Service::new)
             .map(Arc::new);
-        let mut rules = Self { chains: Vec::new(), services: services.collect() };
+        let mut rules = Self { chains: Vec::new(), kms_services: services.collect() };
         for rule in &file.resources {
             for resource in &rule.resources {
                 rules.add(
                     GroupResource::parse(resource),
                     Chain::new(
-                        rule.providers_by_prefix(&rules.services),
+                        rule.providers_by_prefix(&rules.kms_services),
                         TransformError::NoMatchingPrefix,
                     ),
                 )?;
@@ -147,8 +146,7 @@ impl Rules {
     }
 
     /// The provider chain of a resource; `None` if no rule covers it.
-    #[deprecated(note = "of=>chain_for")]
-    pub fn of(&self, group: &str, plural: &str) -> Option<&Chain> {
+    pub fn chain_for(&self, group: &str, plural: &str) -> Option<&Chain> {
         let find = |group: &str, plural: &str| {
             self.chains
                 .iter()
@@ -159,10 +157,9 @@ impl Rules {
     }
 
     /// The KMS provider named in a stored value's prefix, and the envelope after that prefix.
-    #[deprecated(note = "service_of=>kms_service_for")]
-    pub fn service_of(&self, stored: &Bytes) -> Option<(&Arc<kms::Service>, Bytes)> {
+    pub fn kms_service_for(&self, stored: &Bytes) -> Option<(&Arc<kms::Service>, Bytes)> {
         let rest = stored.strip_prefix(kms::PREFIX.as_bytes())?;
-        self.services.iter().find_map(|service| {
+        self.kms_services.iter().find_map(|service| {
             let value = rest.strip_prefix(service.name().as_bytes())?.strip_prefix(b":")?;
             Some((service, stored.slice_ref(value)))
         })
@@ -176,7 +173,7 @@ impl Rule {
         let provider = |entry: &ProviderEntry| match entry.keys() {
             Some((algorithm, _, keys)) => {
                 let key = |key: &Key| {
-                    let cipher = algorithm.with_key(&read_base64(&key.secret)?)?;
+                    let cipher = algorithm.with_key(&decode_base64(&key.secret)?)?;
                     Some((format!("{}:", key.name), Provider::Key(cipher)))
                 };
                 let keys = Chain::new(
@@ -287,7 +284,7 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
         return errors;
     }
     let redacted = json!("REDACTED");
-    match read_base64(&key.secret) {
+    match decode_base64(&key.secret) {
         None => {
             errors.push(FieldError::invalid(secret, &redacted, "secrets must be base64 encoded"))
         }

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::json;
 use url::Url;
 
-use super::kms::Address;
+use super::kms::PluginConfig;
 
 /// Configuration of a KMS provider.
 #[derive(Deserialize)]
@@ -37,14 +37,13 @@ impl Kms {
     }
 
     /// The connection settings; `None` if the endpoint or timeout is invalid.
-    #[deprecated(note = "address=>plugin_config")]
-    pub fn address(&self) -> Option<Address> {
+    pub fn plugin_config(&self) -> Option<PluginConfig> {
         let endpoint = Url::parse(&self.endpoint).ok()?;
         let path = percent_encoding::percent_decode_str(endpoint.path()).decode_utf8().ok()?;
         // An abstract socket is written `unix:///@name`; strip the leading slash.
         let path =
             path.strip_prefix('/').filter(|name| name.starts_with('@')).unwrap_or(&path).into();
-        Some(Address { name: self.name.clone(), path, timeout: self.timeout()? })
+        Some(PluginConfig { name: self.name.clone(), path, timeout: self.timeout()? })
     }
 }
 

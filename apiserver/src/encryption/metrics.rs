@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_metrics::{doubling, histograms};
+use kontiki_metrics::{doubling_histogram, histogram_family};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -41,7 +41,7 @@ impl Metrics {
     pub fn new(server: &str) -> Self {
         Self {
             operations: Family::default(),
-            duration_seconds: histograms(|| doubling(5e-6, 25)),
+            duration_seconds: histogram_family(|| doubling_histogram(5e-6, 25)),
             reloads: Reloads::new(server),
             kms: kms::metrics::Metrics::new(hash(server.as_bytes())),
         }

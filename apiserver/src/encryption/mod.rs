@@ -34,8 +34,8 @@ use prometheus_client::registry::Registry;
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::storage::key_prefix::Root;
-pub use chain::Opened;
+use crate::storage::key_prefix::KeyPrefix;
+pub use chain::Decrypted;
 use chain::TransformContext;
 pub use config::{ConfigError, Rules};
 pub use error::{CipherError, TransformError};
@@ -50,8 +50,7 @@ pub struct Settings {
     /// Name of this server, for metric labels.
     pub server: String,
     /// The store's key prefix. Needed because a ciphertext is bound to its full key.
-    #[deprecated(note = "root=>key_prefix")]
-    pub root: Root,
+    pub key_prefix: KeyPrefix,
 }
 
 /// Failure to load the encryption configuration at startup.
@@ -74,12 +73,10 @@ pub struct Encryption {
 struct Configured {
     rules: watch::Receiver<Arc<Rules>>,
     metrics: Metrics,
-    #[deprecated(note = "reloads=>automatic_reload")]
-    reloads: bool,
+    automatic_reload: bool,
     /// Shared with the task that polls the file; unset without automatic reload.
     reload: OnceLock<Arc<Mutex<reload::Reloader>>>,
-    #[deprecated(note = "root=>key_prefix")]
-    root: Root,
+    key_prefix: KeyPrefix,
 }
 
 impl Encryption {
@@ -89,11 +86,10 @@ impl Encryption {
         registry: &mut Registry,
         shutdown: CancellationToken,
     ) -> BoxFuture<'_, Result<Self, StartError>> {
-        Box::pin(Self::read(settings, registry, shutdown))
+        Box::pin(Self::load(settings, registry, shutdown))
     }
 
-    #[deprecated(note = "read=>load")]
-    async fn read(
+    async fn load(
         settings: Settings,
         registry: &mut Registry,
         shutdown: CancellationToken,
@@ -105,7 +101,7 @@ impl Encryption {
         let metrics = Metrics::new(&settings.server);
         metrics.register(registry);
         let hash = metrics::hash(&text);
-        metrics.reloads.in_force(&hash);
+        metrics.reloads.set_active_hash(&hash);
         let activator = Activator {
             rules: watch::channel(Arc::default()).0,
             metrics: metrics.clone(),
@@ -115,15 +111,15 @@ impl Encryption {
             // Not fatal: a plugin may start after this server.
             tracing::warn!(error = format!("{error:#}"), "KMS provider is unhealthy");
         }
-        activator.put(rules);
-        let encryption = Self::of(
+        activator.activate(rules);
+        let encryption = Self::new(
             activator.rules.subscribe(),
             metrics,
             settings.automatic_reload,
-            settings.root,
+            settings.key_prefix,
         );
         if let Some(configured) =
-            encryption.configured.as_ref().filter(|configured| configured.reloads)
+            encryption.configured.as_ref().filter(|configured| configured.automatic_reload)
         {
             let reload = configured.reload.get_or_init(|| {
                 Arc::new(Mutex::new(reload::Reloader::new(settings.path, hash, activator)))
@@ -133,20 +129,19 @@ impl Encryption {
         Ok(encryption)
     }
 
-    #[deprecated(note = "of=>new")]
-    fn of(
+    fn new(
         rules: watch::Receiver<Arc<Rules>>,
         metrics: Metrics,
         automatic_reload: bool,
-        key_prefix: Root,
+        key_prefix: KeyPrefix,
     ) -> Self {
         Self {
             configured: Some(Arc::new(Configured {
                 rules,
                 metrics,
-                reloads: automatic_reload,
+                automatic_reload,
                 reload: OnceLock::new(),
-                root: key_prefix,
+                key_prefix,
             })),
         }
     }
@@ -172,15 +167,14 @@ impl Encryption {
     }
 
     /// Encrypts a value for storage under `key`.
-    #[deprecated(note = "seal=>encrypt")]
-    pub fn seal(
+    pub fn encrypt(
         &self,
         resource: &Resource,
         key: &str,
         value: Bytes,
     ) -> Result<Bytes, TransformError> {
-        self.with(resource, key, |chain| match chain {
-            Some((chain, context)) => chain.seal(&value, context),
+        self.with_chain(resource, key, |chain| match chain {
+            Some((chain, context)) => chain.encrypt(&value, context),
             None => Ok(value),
         })
     }
@@ -191,7 +185,7 @@ impl Encryption {
         let configured = self.configured.as_ref()?;
         let rules = Arc::clone(&configured.rules.borrow());
         let health_errors = rules
-            .services
+            .kms_services
             .iter()
             .enumerate()
             .filter_map(|(index, service)| Some((index, service.health_error()?)));
@@ -199,42 +193,40 @@ impl Encryption {
             .map(|(index, health_error)| anyhow!("kms-provider-{index}: {health_error}"));
 
         // A reload may add KMS providers, so with automatic reload the check exists from startup.
-        (configured.reloads || !rules.services.is_empty()).then(|| error::aggregate(errors))
+        (configured.automatic_reload || !rules.kms_services.is_empty())
+            .then(|| error::aggregate(errors))
     }
 
     /// Decrypts and caches a value's KMS seed, if it has one. Call this before
     /// [`Encryption::decrypt`] for each value.
-    #[deprecated(note = "unlock=>load_seed")]
-    pub async fn unlock(&self, stored: &Bytes) {
+    pub async fn load_seed(&self, stored: &Bytes) {
         let Some(configured) =
             self.configured.as_ref().filter(|_| stored.starts_with(kms::PREFIX.as_bytes()))
         else {
             return;
         };
         let rules = Arc::clone(&configured.rules.borrow());
-        if let Some((service, value)) = rules.service_of(stored) {
-            service.unlock(&value, &configured.metrics.kms).await;
+        if let Some((service, value)) = rules.kms_service_for(stored) {
+            service.load_seed(&value, &configured.metrics.kms).await;
         }
     }
 
     /// Decrypts a value stored under `key`, converting kube-apiserver's storage encoding to the
     /// native one.
-    #[deprecated(note = "open=>decrypt")]
-    pub fn open(
+    pub fn decrypt(
         &self,
         resource: &Resource,
         key: &str,
         stored: &Bytes,
-    ) -> Result<Opened, TransformError> {
-        let decrypted = self.with(resource, key, |chain| match chain {
-            Some((chain, context)) => chain.open(stored, context),
+    ) -> Result<Decrypted, TransformError> {
+        let decrypted = self.with_chain(resource, key, |chain| match chain {
+            Some((chain, context)) => chain.decrypt(stored, context),
             None => chain::read_plaintext(stored),
         })?;
-        Ok(Opened { value: resource.to_native_form(decrypted.value), stale: decrypted.stale })
+        Ok(Decrypted { value: resource.to_native_form(decrypted.value), stale: decrypted.stale })
     }
 
-    #[deprecated(note = "with=>with_chain")]
-    fn with<T>(
+    fn with_chain<T>(
         &self,
         resource: &Resource,
         key: &str,
@@ -243,14 +235,14 @@ impl Encryption {
         let Some(configured) = &self.configured else { return operation(None) };
         let stored_as = &resource.stored_as;
         let rules = Arc::clone(&configured.rules.borrow());
-        let Some(chain) = rules.of(stored_as.group, stored_as.plural) else {
+        let Some(chain) = rules.chain_for(stored_as.group, stored_as.plural) else {
             return operation(None);
         };
         let name = resources::GroupResource {
             group: stored_as.group.to_owned(),
             resource: stored_as.plural.to_owned(),
         };
-        let key = &configured.root.store_key(key);
+        let key = &configured.key_prefix.store_key(key);
         operation(Some((
             chain,
             TransformContext { key, resource: &name.to_string(), metrics: &configured.metrics },
@@ -268,15 +260,15 @@ struct Activator {
 impl Activator {
     /// Runs the initial health check of every KMS provider in `rules`.
     async fn check_providers(&self, rules: &Rules) -> anyhow::Result<()> {
-        let checks = rules.services.iter().map(|service| service.check(&self.metrics.kms));
+        let checks =
+            rules.kms_services.iter().map(|service| service.check_health(&self.metrics.kms));
         let results = futures::future::join_all(checks).await;
         error::aggregate(results.into_iter().filter_map(Result::err))
     }
 
     /// Activates `rules` and starts polling their KMS providers.
-    #[deprecated(note = "put=>activate")]
-    fn put(&self, rules: Rules) {
-        for service in &rules.services {
+    fn activate(&self, rules: Rules) {
+        for service in &rules.kms_services {
             let changes = self.rules.clone();
             // Signal a configuration change, so that subscribers retry unreadable values.
             let wake = move || changes.send_modify(|_| {});

@@ -48,14 +48,14 @@ impl Reloader {
         match parsed {
             Ok(None) => Ok(()),
             Ok(Some((hash, rules))) => {
-                self.activator.put(rules);
-                self.activator.metrics.reloads.in_force(&hash);
-                self.activator.metrics.reloads.reloaded(true, now);
+                self.activator.activate(rules);
+                self.activator.metrics.reloads.set_active_hash(&hash);
+                self.activator.metrics.reloads.record_reload(true, now);
                 self.hash = hash;
                 Ok(())
             }
             Err(error) => {
-                self.activator.metrics.reloads.reloaded(false, now);
+                self.activator.metrics.reloads.record_reload(false, now);
                 Err(error)
             }
         }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Activator, Encryption, Rules, metrics, metrics::Metrics, reload::Reloader};
 use crate::{
     service::{Handle, Options},
-    storage::key_prefix::Root,
+    storage::key_prefix::KeyPrefix,
     testing::{self, BufferedResponse, eventually},
 };
 
@@ -58,7 +58,7 @@ fn rules(rules: &[Value]) -> Arc<Rules> {
 /// A server with a configuration that the test can change.
 async fn server(rules: Arc<Rules>) -> (Handle, watch::Sender<Arc<Rules>>) {
     let (sender, receiver) = watch::channel(rules);
-    let encryption = Encryption::of(receiver, Metrics::new("a"), true, Root::default());
+    let encryption = Encryption::new(receiver, Metrics::new("a"), true, KeyPrefix::default());
     let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     (handle, sender)
 }
@@ -98,14 +98,14 @@ fn contains(bytes: &[u8], text: &str) -> bool {
 
 #[test]
 fn ciphertext_is_bound_to_full_store_key_including_prefix() {
-    let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
+    let secrets = kontiki_api::registry::find_by_key(&kontiki_api::resources::SECRETS).unwrap();
     let rules = watch::channel(rules(&[rule(&["secrets"], &[keys("aesgcm", &[("one", 1)])])])).1;
-    let [default, other] = [Root::default(), Root::new("/b")]
-        .map(|root| Encryption::of(rules.clone(), Metrics::new("a"), false, root));
-    let encrypted = other.seal(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
-    assert!(other.open(secrets, "/registry/secrets/a/s", &encrypted).is_ok());
-    assert!(default.open(secrets, "/b/secrets/a/s", &encrypted).is_ok());
-    assert!(default.open(secrets, "/registry/secrets/a/s", &encrypted).is_err());
+    let [default, other] = [KeyPrefix::default(), KeyPrefix::new("/b")]
+        .map(|root| Encryption::new(rules.clone(), Metrics::new("a"), false, root));
+    let encrypted = other.encrypt(secrets, "/registry/secrets/a/s", "{}".into()).unwrap();
+    assert!(other.decrypt(secrets, "/registry/secrets/a/s", &encrypted).is_ok());
+    assert!(default.decrypt(secrets, "/b/secrets/a/s", &encrypted).is_ok());
+    assert!(default.decrypt(secrets, "/registry/secrets/a/s", &encrypted).is_err());
 }
 
 #[tokio::test]
@@ -330,7 +330,7 @@ async fn changed_file_is_reloaded_and_invalid_file_is_ignored() {
     let hash = metrics::hash(&std::fs::read(&path).unwrap());
     let activator = Activator { rules: sender, metrics, shutdown: CancellationToken::new() };
     let mut reload = Reloader::new(path.clone(), hash, activator);
-    let has_rule = |plural: &str| receiver.borrow().of("", plural).is_some();
+    let has_rule = |plural: &str| receiver.borrow().chain_for("", plural).is_some();
     reload.reload_if_changed(Timestamp::UNIX_EPOCH).await.unwrap();
     assert!(!receiver.has_changed().unwrap(), "an unchanged file is not reloaded");
     write(&[one(), rule(&["configmaps"], &[json!({"identity": {}})])]);
@@ -356,7 +356,7 @@ async fn transformations_are_counted_in_metrics() {
     let metrics = Metrics::new("a");
     let mut registry = Registry::default();
     metrics.register(&mut registry);
-    let encryption = Encryption::of(receiver, metrics, false, Root::default());
+    let encryption = Encryption::new(receiver, metrics, false, KeyPrefix::default());
     let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     create(&handle, "s").await;
     assert_eq!(read(&handle, "s").await.code, StatusCode::OK);
@@ -479,14 +479,14 @@ fn validation_errors_match_kubernetes_and_redact_secrets() {
 
 #[test]
 fn trailing_newline_in_key_is_ignored() {
-    let secrets = kontiki_api::registry::of(&kontiki_api::resources::SECRETS).unwrap();
+    let secrets = kontiki_api::registry::find_by_key(&kontiki_api::resources::SECRETS).unwrap();
     let [bare, with_newline] = ["", "\r\n"].map(|end| {
         let provider = json!({
             "aesgcm": { "keys": [{ "name": "one", "secret": format!("{}{end}", secret(1)) }] },
         });
         let rules = watch::channel(rules(&[rule(&["secrets"], &[provider])])).1;
-        Encryption::of(rules, Metrics::new("a"), false, Root::default())
+        Encryption::new(rules, Metrics::new("a"), false, KeyPrefix::default())
     });
-    let encrypted = bare.seal(secrets, KEY, "{}".into()).unwrap();
-    assert!(with_newline.open(secrets, KEY, &encrypted).is_ok());
+    let encrypted = bare.encrypt(secrets, KEY, "{}".into()).unwrap();
+    assert!(with_newline.decrypt(secrets, KEY, &encrypted).is_ok());
 }

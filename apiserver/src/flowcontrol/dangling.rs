@@ -28,7 +28,7 @@ const CONDITION: &str = "Dangling";
 /// Reconciles the condition whenever FlowSchemas or priority levels change, until cancelled.
 pub async fn run(server: &ApiServer, cancel: CancellationToken) {
     let caches = [FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]
-        .map(|key| server.storage.caches.of(registry::of(&key)?));
+        .map(|key| server.storage.caches.get(registry::find_by_key(&key)?));
     let [Some(schemas), Some(levels)] = caches else { return };
     let mut changes =
         server.storage.caches.changes_of(&[FLOW_SCHEMAS, PRIORITY_LEVEL_CONFIGURATIONS]);
@@ -58,7 +58,7 @@ fn values(cache: &ResourceCache) -> Vec<Value> {
 
 /// Updates every outdated condition. Returns whether all updates succeeded.
 async fn sync_all(server: &ApiServer, schemas: &[Value], levels: &BTreeSet<String>) -> bool {
-    let Some(resource) = registry::of(&FLOW_SCHEMAS) else { return true };
+    let Some(resource) = registry::find_by_key(&FLOW_SCHEMAS) else { return true };
     let mut is_done = true;
     for schema in schemas.iter().filter(|schema| needs_update(schema, levels)) {
         let change = |mut current: Value| {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kontiki_metrics::histograms;
+use kontiki_metrics::histogram_family;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -90,7 +90,7 @@ impl Metrics {
             executing: Family::default(),
             seats: Family::default(),
             waiting: Family::default(),
-            wait_duration: histograms(|| Histogram::new(BUCKETS)),
+            wait_duration: histogram_family(|| Histogram::new(BUCKETS)),
             nominal: Family::default(),
         };
         let name = |name: &str| format!("apiserver_flowcontrol_{name}");
@@ -136,7 +136,7 @@ impl Metrics {
 
     /// Counts a request as queued until the returned guard is dropped.
     pub fn track_queued(&self, class: &Classification) -> InFlight {
-        InFlight::begin(&self.waiting.get_or_create(&Labels::new(class)))
+        InFlight::start(&self.waiting.get_or_create(&Labels::new(class)))
     }
 
     /// Records a dispatch, and counts the request as executing until the returned guard is dropped.
@@ -148,7 +148,7 @@ impl Metrics {
     ) -> ExecutionGuard {
         let flow = Labels::new(class);
         self.dispatched.get_or_create(&flow).inc();
-        let executing = InFlight::begin(&self.executing.get_or_create(&flow));
+        let executing = InFlight::start(&self.executing.get_or_create(&flow));
         let seats_gauge = self.seats.get_or_create(&flow).clone();
         seats_gauge.inc_by(seats.into());
         self.wait_duration

@@ -27,7 +27,7 @@ pub fn start(caches: Arc<Caches>, dispatcher: Arc<Dispatcher>, cancel: Cancellat
 async fn sync_loop(caches: &Caches, dispatcher: &Dispatcher) {
     let keys = [PRIORITY_LEVEL_CONFIGURATIONS, FLOW_SCHEMAS];
     let watched: Vec<Arc<ResourceCache>> =
-        keys.iter().filter_map(|key| caches.of(registry::of(key)?)).collect();
+        keys.iter().filter_map(|key| caches.get(registry::find_by_key(key)?)).collect();
     let mut changes = caches.changes_of(&keys);
     loop {
         changes.changed().await;

@@ -22,7 +22,7 @@ pub fn seats(info: &RequestInfo, storage: &Storage) -> u32 {
     let resource = registry::find(group, version, plural)
         .or_else(|| storage.caches.custom.find(group, version, plural));
     let objects =
-        resource.and_then(|resource| storage.caches.of(resource)).map_or(0, |cache| cache.len());
+        resource.and_then(|resource| storage.caches.get(resource)).map_or(0, |cache| cache.len());
     let limit = if info.ignores_limit() { 0 } else { info.parameter("limit").parse().unwrap_or(0) };
     let seats = list_seats(objects, limit);
     // A list by name is a key lookup, whatever the collection size. Kubelets read their pods'

@@ -109,7 +109,7 @@ impl Caller {
                 );
             })?;
         self.user = authenticated.user;
-        self.audit_annotations = authenticated.notes;
+        self.audit_annotations = authenticated.audit_annotations;
         Ok(())
     }
 

@@ -12,8 +12,7 @@ use crate::{auth::UserInfo, response::BodyError};
 
 /// Decodes a stream of create requests from its HTTP/2 frames. Returns the number of valid
 /// requests. Never waits.
-#[deprecated(note = "requests=>count_valid_requests")]
-pub async fn requests(frames: Vec<Vec<u8>>) -> usize {
+pub async fn count_valid_requests(frames: Vec<Vec<u8>>) -> usize {
     let frames =
         frames.into_iter().map(|frame| Ok::<_, BodyError>(Frame::data(Bytes::from(frame))));
     let body = StreamBody::new(futures::stream::iter(frames)).boxed_unsync();

@@ -94,7 +94,7 @@ pub(super) fn split_list(body: &Bytes, encoding: Encoding) -> Result<pb::ListRes
             ListEnvelope::decode(body.slice(b"k8s\0".len()..)).map_err(status::malformed)?;
         let kind = type_meta.kind.strip_suffix("List").unwrap_or(&type_meta.kind);
         let item = |item: &Bytes| {
-            object::from_rest(Enveloped::new(&type_meta.api_version, kind, item).whole(), encoding)
+            object::from_rest(Enveloped::new(&type_meta.api_version, kind, item).bytes(), encoding)
         };
         (list.metadata, list.items.iter().map(item).collect())
     } else {

@@ -171,7 +171,7 @@ fn interruption_error(server: &ApiServer) -> Option<Status> {
     if server.shutdown.is_cancelled() {
         return Some(status::shutting_down());
     }
-    let is_leader_lost = *server.storage.cut_off.borrow();
+    let is_leader_lost = *server.storage.leader_lost.borrow();
     is_leader_lost.then(|| Status::service_unavailable("the store has no leader"))
 }
 

@@ -53,7 +53,7 @@ impl<'a> Allocation<'a> {
         let families: Vec<_> =
             self.server.options.service_networks.iter().map(ServiceNetwork::family).collect();
         let name = meta::name(service).to_owned();
-        let completed = kinds::service::complete(service, old, &families);
+        let completed = kinds::service::complete_ip_families(service, old, &families);
         completed.map_err(|errors| Status::invalid(SERVICES.group, SERVICES.kind, &name, &errors))
     }
 
@@ -94,14 +94,14 @@ impl<'a> Allocation<'a> {
         old: Option<&Value>,
         ports: &BTreeSet<String>,
     ) -> Result<KeyClaims, Status> {
-        let ip_addresses = registry::of(&IP_ADDRESSES)
-            .and_then(|resource| self.server.storage.caches.of(resource));
+        let ip_addresses = registry::find_by_key(&IP_ADDRESSES)
+            .and_then(|resource| self.server.storage.caches.get(resource));
         let is_allocated = |key: &str| {
             ports.contains(key)
                 || ip_addresses.as_ref().is_some_and(|cache| cache.get(key).is_some())
         };
-        let cidrs = registry::of(&SERVICE_CIDRS)
-            .and_then(|resource| self.server.storage.caches.of(resource));
+        let cidrs = registry::find_by_key(&SERVICE_CIDRS)
+            .and_then(|resource| self.server.storage.caches.get(resource));
         let cidrs = cidrs.map(|cache| cache.snapshot()).unwrap_or_default();
         let ranges =
             addresses::CidrRanges::new(cidrs.values().map(|object| object.encoded.value()));

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use http::Response;
 use jiff::Timestamp;
 use kontiki_api::{
-    custom::{field_versions::Defined, strategy::Served},
+    custom::{field_versions::CrdVersions, strategy::ServedVersion},
     decode::FieldValidation,
-    managed::{self, Application, FieldSet, OneVersion, Owned, Writer},
+    managed::{self, ApplyParams, FieldSet, ObjectSchema, SingleVersion, Writer},
     object::meta,
     patch,
-    registry::{Resource, versions::BuiltIn},
+    registry::{Resource, versions::BuiltInVersions},
     schema::Type,
     status::Status,
 };
@@ -53,7 +53,7 @@ pub struct ApplyTarget {
     /// a Scale.
     pub resource: Option<&'static Resource>,
     /// The CRD version of a custom resource.
-    pub custom: Option<Arc<Served>>,
+    pub custom: Option<Arc<ServedVersion>>,
     pub api_version: String,
     pub kind: &'static str,
     /// Empty for the main resource.
@@ -76,7 +76,12 @@ pub fn parse(call: &Call) -> Result<ApplyRequest, Status> {
         object @ Value::Object(_) => object,
         _ => return Err(decode_error("the body is not an object")),
     };
-    Ok(ApplyRequest { config, options, duplicate_keys: document.repeated, now: Timestamp::now() })
+    Ok(ApplyRequest {
+        config,
+        options,
+        duplicate_keys: document.duplicate_keys,
+        now: Timestamp::now(),
+    })
 }
 
 impl ApplyRequest {
@@ -111,7 +116,7 @@ impl ApplyRequest {
             subresource: target.subresource,
             now: self.now,
         };
-        let application = |config| Application {
+        let application = |config| ApplyParams {
             config,
             writer,
             kind: target.kind,
@@ -119,21 +124,24 @@ impl ApplyRequest {
             ignored: &target.ignored_fields,
         };
         if let Some(served) = &target.custom {
-            let versions = Defined(served);
-            let mut object = served.owned(|schema| {
+            let versions = CrdVersions(served);
+            let mut object = served.with_object_schema(|schema| {
                 managed::apply(schema, &versions, live, &application(&self.config))
             })?;
             served.clean_applied(&mut object)?;
             return Ok(object);
         }
         let type_ = target.type_.ok_or_else(|| Status::internal_error("the kind has no schema"))?;
-        let schema = Owned::of(type_);
+        let schema = ObjectSchema::for_type(type_);
         let object = match target.resource {
-            Some(resource) => {
-                managed::apply(&schema, &BuiltIn(resource), live, &application(&self.config))?
-            }
+            Some(resource) => managed::apply(
+                &schema,
+                &BuiltInVersions(resource),
+                live,
+                &application(&self.config),
+            )?,
             None => {
-                managed::apply(&schema, &OneVersion(&schema), live, &application(&self.config))?
+                managed::apply(&schema, &SingleVersion(&schema), live, &application(&self.config))?
             }
         };
         patch::clean(object, live, type_, &self.config)

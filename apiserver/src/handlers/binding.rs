@@ -5,7 +5,7 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
     field::FieldError,
-    object::{Encoded, Pointer, SectionName, meta, readable_bytes, text},
+    object::{Encoded, Pointer, SectionName, checked_stored_bytes, meta, text},
     registry::Resource,
     resources::PODS,
     status::Status,
@@ -27,7 +27,7 @@ pub async fn bind(
     call: &Call,
     resource: &'static Resource,
 ) -> Result<Response<Body>, Status> {
-    let pods = kontiki_api::registry::of(&PODS).ok_or_else(Status::no_such_path)?;
+    let pods = kontiki_api::registry::find_by_key(&PODS).ok_or_else(Status::no_such_path)?;
     let subresource = pods.subresource("binding").ok_or_else(Status::no_such_path)?;
     let mut binding = body::decode_subresource(call, pods, subresource)?;
     check_namespace(&mut binding, pods, &call.info.namespace)?;
@@ -39,7 +39,7 @@ pub async fn bind(
     }
     check_target(&binding)?;
     let now = Timestamp::now();
-    let request = Request::of(call, resource, Operation::Create, name)?;
+    let request = Request::from_call(call, resource, Operation::Create, name)?;
     server.admission.admit(&request, &mut binding, &Value::Null).await?;
     if request.dry_run {
         let pod = server.storage.get(pods, request.namespace, name).await?.encoded.value();
@@ -60,7 +60,7 @@ pub async fn bind(
 fn assign_node_encoded(pod: &Encoded, binding: &Value, now: Timestamp) -> Result<Bytes, Status> {
     let Some((reduced, mut omitted)) = reduce(pod, &[SectionName::Metadata, SectionName::Status])
     else {
-        return readable_bytes(&assign_node(pod.value(), binding, now)?);
+        return checked_stored_bytes(&assign_node(pod.value(), binding, now)?);
     };
     let reduced = assign_node(reduced, binding, now)?;
     omitted
@@ -197,7 +197,7 @@ mod tests {
                 "metadata": {"resourceVersion": "7", "labels": {"zone": "z"}},
                 "target": {"name": node},
             });
-            let unreduced = assign_node(pod.value(), &binding, now).and_then(|pod| readable_bytes(&pod));
+            let unreduced = assign_node(pod.value(), &binding, now).and_then(|pod| checked_stored_bytes(&pod));
             prop_assert_eq!(assign_node_encoded(&pod, &binding, now), unreduced);
         }
     }

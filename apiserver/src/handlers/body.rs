@@ -7,7 +7,7 @@ use futures::FutureExt;
 use http::header;
 use http_body_util::BodyExt;
 use kontiki_api::{
-    decode::{self, Decoded, Expected, FieldValidation},
+    decode::{self, Decoded, ExpectedType, FieldValidation},
     protobuf,
     registry::{Resource, Subresource},
     status::Status,
@@ -154,8 +154,9 @@ pub fn parse_raw(call: &Call) -> Option<Value> {
 /// Parses the body without applying a schema.
 pub fn value(call: &Call, kind: &str) -> Result<Value, Status> {
     let body = json(call, kind)?;
-    serde_json::from_slice(&body)
-        .map_err(|error| decode::unparsable(kind, &body, &decode::go_syntax_error(&error, &body)))
+    serde_json::from_slice(&body).map_err(|error| {
+        decode::unparsable_body_error(kind, &body, &decode::go_syntax_error(&error, &body))
+    })
 }
 
 /// Decodes a created object that is not persisted, such as a review.
@@ -174,7 +175,7 @@ pub fn decode_subresource(
     subresource: &Subresource,
 ) -> Result<Value, Status> {
     let options = options::parse(call, "CreateOptions", false)?;
-    let expected = Expected::of_subresource(resource, subresource);
+    let expected = ExpectedType::for_subresource(resource, subresource);
     let expected = expected
         .ok_or_else(|| Status::internal_error(format!("{} has no schema", subresource.kind)))?;
     let Decoded { object, warnings } =
@@ -197,7 +198,7 @@ pub fn decode(
 }
 
 fn read(call: &Call, resource: &Resource, validation: FieldValidation) -> Result<Decoded, Status> {
-    match (&*media_type(call), Expected::of(resource)) {
+    match (&*media_type(call), ExpectedType::for_resource(resource)) {
         (YAML, _) => read_yaml(call, resource, validation),
         (protobuf::MEDIA_TYPE, Some(expected)) => match from_protobuf(call, expected.kind)? {
             Value::Object(object) => decode::decode_object(object, expected, validation),
@@ -209,12 +210,12 @@ fn read(call: &Call, resource: &Resource, validation: FieldValidation) -> Result
 
 fn from_protobuf(call: &Call, kind: &str) -> Result<Value, Status> {
     protobuf::decode(&call.body)
-        .map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
+        .map_err(|error| decode::unrecognized_body_error(kind, &call.body, &error.to_string()))
 }
 
 fn from_yaml(call: &Call, kind: &str) -> Result<yaml::Document, Status> {
     yaml::decode(&call.body)
-        .map_err(|error| decode::unrecognized(kind, &call.body, &error.to_string()))
+        .map_err(|error| decode::unrecognized_body_error(kind, &call.body, &error.to_string()))
 }
 
 fn read_yaml(
@@ -226,14 +227,14 @@ fn read_yaml(
     let document = from_yaml(call, resource.key.kind)?;
     let body = document.value.to_string();
     match validation {
-        FieldValidation::Strict if !document.repeated.is_empty() => {
+        FieldValidation::Strict if !document.duplicate_keys.is_empty() => {
             let unknown = resource.decode(body.as_bytes(), FieldValidation::Warn)?.warnings;
-            let errors = [vec![yaml::unmarshal_error(&document.repeated)], unknown].concat();
-            Err(resource.refuse_strictly(&errors))
+            let errors = [vec![yaml::unmarshal_error(&document.duplicate_keys)], unknown].concat();
+            Err(resource.strict_decoding_error(&errors))
         }
         FieldValidation::Warn => {
             let Decoded { object, warnings } = resource.decode(body.as_bytes(), validation)?;
-            Ok(Decoded { object, warnings: [document.repeated, warnings].concat() })
+            Ok(Decoded { object, warnings: [document.duplicate_keys, warnings].concat() })
         }
         FieldValidation::Strict | FieldValidation::Ignore => {
             resource.decode(body.as_bytes(), validation)

@@ -81,7 +81,7 @@ pub fn handle(
 fn statuses(server: &ApiServer) -> Vec<Value> {
     let has_leader = server.options.kv.leadership().borrow().leader_id.is_some();
     let store = component("etcd-0", (!has_leader).then_some("the store has no leader"));
-    let leases = registry::of(&LEASES);
+    let leases = registry::find_by_key(&LEASES);
     let elected = LEADER_LEASES.into_iter().map(|(name, lease)| {
         let lease =
             leases.and_then(|leases| server.storage.get_cached(leases, NAMESPACE, lease).ok());

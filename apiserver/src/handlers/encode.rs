@@ -12,7 +12,7 @@ use kontiki_api::{
     protobuf::encode::{self as protobuf, Enveloped},
     registry::Resource,
     status::Status,
-    table::{self, IncludeObject, PARTIAL, PARTIAL_LIST},
+    table::{self, IncludeObject, PARTIAL_OBJECT_METADATA, PARTIAL_OBJECT_METADATA_LIST},
 };
 use serde_json::{Map, Value, json};
 
@@ -114,10 +114,10 @@ impl<'a> Source<'a> {
         match (&accepted.representation, accepted.encoding, self) {
             (Representation::Object, Encoding::Json, _) => Some(self.encoded().bytes()),
             (Representation::Object, Encoding::Protobuf, Self::Cached(object)) => {
-                object.protobuf(resource).map(Enveloped::whole)
+                object.protobuf(resource).map(Enveloped::bytes)
             }
             (Representation::Object, Encoding::Protobuf, Self::Uncached(encoded)) => {
-                Some(resource.protobuf(encoded)?.whole())
+                Some(resource.protobuf(encoded)?.bytes())
             }
             (Representation::Partial(version), Encoding::Json, _) => {
                 Some(table::partial_json(self.encoded(), &meta_version(version)))
@@ -127,7 +127,10 @@ impl<'a> Source<'a> {
                     Self::Cached(object) => object.partial_message(),
                     Self::Uncached(encoded) => protobuf::partial_message(&encoded.metadata()),
                 };
-                Some(Enveloped::new(&meta_version(version), PARTIAL, &message?).whole())
+                Some(
+                    Enveloped::new(&meta_version(version), PARTIAL_OBJECT_METADATA, &message?)
+                        .bytes(),
+                )
             }
             (Representation::Table(_), ..) | (_, Encoding::Yaml, _) => None,
         }
@@ -286,7 +289,7 @@ fn protobuf_chunks(
         }
         Representation::Partial(version) => (
             meta_version(version),
-            PARTIAL_LIST.to_owned(),
+            PARTIAL_OBJECT_METADATA_LIST.to_owned(),
             objects.map(|object| object.partial_message()).collect(),
         ),
         Representation::Object | Representation::Table(_) => return None,

@@ -126,7 +126,7 @@ pub struct UnreadableSecrets {
 /// Returns `None` if the server can read every Secret in its cache.
 #[must_use]
 pub fn unreadable_secrets(server: &ApiServer) -> Option<UnreadableSecrets> {
-    let cache = server.storage.caches.of(registry::of(&SECRETS)?)?;
+    let cache = server.storage.caches.get(registry::find_by_key(&SECRETS)?)?;
     let (key, reason) = cache.first_unreadable("")?;
     let unreadable = cache.unreadable_count();
     let readable = cache.len();
@@ -163,7 +163,7 @@ pub fn readiness(server: &ApiServer) -> Vec<Check> {
     let cache =
         Check::new("informer-sync", is_synced(server), "the watch cache has not synced yet");
     let is_shutting_down =
-        server.shutdown.is_cancelled() || server.options.settings.leaving.is_cancelled();
+        server.shutdown.is_cancelled() || server.options.settings.draining.is_cancelled();
     let shutdown = Check::new("shutdown", !is_shutting_down, "process is shutting down");
     let unreadable = unreadable_secrets(server).filter(|secrets| secrets.is_majority);
     let secrets =
@@ -209,7 +209,7 @@ pub fn render_slis(server: &ApiServer) -> String {
 /// Responds with the result of all checks, or of the one named in the path.
 pub fn handle(call: &Call, checks: &[Check], path: &[&str]) -> Result<Response<Body>, Status> {
     if path.is_empty() {
-        let excluded: Vec<&str> = call.info.every("exclude").collect();
+        let excluded: Vec<&str> = call.info.parameter_values("exclude").collect();
         let (is_healthy, text) = render_checks(
             call.info.path.trim_matches('/'),
             checks,

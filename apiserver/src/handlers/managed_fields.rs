@@ -3,11 +3,11 @@
 
 use jiff::Timestamp;
 use kontiki_api::{
-    custom::field_versions::Defined,
+    custom::field_versions::CrdVersions,
     field::FieldError,
-    managed::{self, FieldSet, Owned, Writer},
+    managed::{self, FieldSet, ObjectSchema, Writer},
     object::meta,
-    registry::{Resource, versions::BuiltIn},
+    registry::{Resource, versions::BuiltInVersions},
     resources::JOBS,
 };
 use serde_json::Value;
@@ -27,10 +27,10 @@ pub fn record_create(
     let ignored =
         ignored_fields(resource, WriteTarget::Main).union(&placeholder_labels(resource, object));
     if let Some(served) = resource.strategy.custom() {
-        served.owned(|schema| managed::created(schema, object, &ignored, &writer))
+        served.with_object_schema(|schema| managed::create(schema, object, &ignored, &writer))
     } else if let Some(type_) = resource.type_() {
         with_request_version(resource, object, |object| {
-            managed::created(&Owned::of(type_), object, &ignored, &writer)
+            managed::create(&ObjectSchema::for_type(type_), object, &ignored, &writer)
         })
     } else {
         Vec::new()
@@ -67,13 +67,21 @@ pub fn record_update(
     let writer = Writer { manager, api_version: &api_version, subresource: target.name(), now };
     let ignored = ignored_fields(resource, target);
     if let Some(served) = resource.strategy.custom() {
-        served
-            .owned(|schema| managed::update(schema, &Defined(&served), old, new, &ignored, &writer))
+        served.with_object_schema(|schema| {
+            managed::update(schema, &CrdVersions(&served), old, new, &ignored, &writer)
+        })
     } else if let Some(type_) = resource.type_() {
         let live = resource.as_served(old);
-        let versions = BuiltIn(resource);
+        let versions = BuiltInVersions(resource);
         with_request_version(resource, new, |new| {
-            managed::update(&Owned::of(type_), &versions, &live, new, &ignored, &writer)
+            managed::update(
+                &ObjectSchema::for_type(type_),
+                &versions,
+                &live,
+                new,
+                &ignored,
+                &writer,
+            )
         })
     } else {
         Vec::new()
@@ -120,7 +128,7 @@ fn placeholder_labels(resource: &Resource, object: &Value) -> FieldSet {
         .filter(|label| is_placeholder(label))
         .map(|label| ["metadata", "labels", *label])
         .collect();
-    FieldSet::of(&paths.iter().map(<[_; 3]>::as_slice).collect::<Vec<_>>())
+    FieldSet::from_paths(&paths.iter().map(<[_; 3]>::as_slice).collect::<Vec<_>>())
 }
 
 /// The fields that an endpoint never writes, whatever the request contains.
@@ -129,20 +137,20 @@ pub fn ignored_fields(resource: &Resource, target: WriteTarget) -> FieldSet {
     match target {
         // The spec of a CertificateSigningRequest is immutable.
         WriteTarget::Main if resource.key.kind == "CertificateSigningRequest" => {
-            FieldSet::of(&[&["spec"], &["status"]])
+            FieldSet::from_paths(&[&["spec"], &["status"]])
         }
         WriteTarget::Main | WriteTarget::Finalize if resource.subresource("status").is_some() => {
-            FieldSet::of(&[&["status"]])
+            FieldSet::from_paths(&[&["status"]])
         }
         WriteTarget::Subresource("approval") => {
-            FieldSet::of(&[&["spec"], &["status", "certificate"]])
+            FieldSet::from_paths(&[&["spec"], &["status", "certificate"]])
         }
         WriteTarget::Main | WriteTarget::Finalize | WriteTarget::Subresource(_) => {
             FieldSet::default()
         }
         WriteTarget::Status => {
             if let Some(served) = resource.strategy.custom() {
-                return served.fields_beside_status();
+                return served.non_status_fields();
             }
             let fields = resource.type_().map(|type_| type_.fields.as_slice()).unwrap_or_default();
             let metadata = metadata_ignored_by_status(resource.key.kind);
@@ -157,7 +165,7 @@ pub fn ignored_fields(resource: &Resource, target: WriteTarget) -> FieldSet {
             if resource.key.kind == "CertificateSigningRequest" {
                 paths.push(vec!["status", "conditions"]);
             }
-            FieldSet::of(&paths.iter().map(Vec::as_slice).collect::<Vec<_>>())
+            FieldSet::from_paths(&paths.iter().map(Vec::as_slice).collect::<Vec<_>>())
         }
     }
 }

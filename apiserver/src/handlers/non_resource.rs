@@ -37,10 +37,10 @@ pub async fn handle(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["flagz"] => zpages::flagz(server, call),
         ["metrics"] => {
             server.request_metrics.set_storage_bytes(&*server.storage.kv).await;
-            metrics_response(kontiki_metrics::text(&server.metrics.lock()))
+            metrics_response(kontiki_metrics::encode_registry(&server.metrics.lock()))
         }
         ["metrics", "resources"] => {
-            metrics_response(crate::metrics::pods::page(&server.storage.caches))
+            metrics_response(crate::metrics::pods::render(&server.storage.caches))
         }
         ["debug", "api_priority_and_fairness", "dump_priority_levels"] => {
             Ok(response::text(StatusCode::OK, server.flow_control.dump()))
@@ -49,7 +49,7 @@ pub async fn handle(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["api"] => match aggregated_version(call) {
             Some(discovery_version) => {
                 let build = move |served: &Served| {
-                    discovery::aggregated(&served.resources(), true, discovery_version)
+                    discovery::aggregated_document(&served.resources(), true, discovery_version)
                 };
                 cached_document(
                     server,
@@ -70,7 +70,7 @@ pub async fn handle(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ["apis"] => match aggregated_version(call) {
             Some(discovery_version) => {
                 let local = move |served: &Served| {
-                    discovery::aggregated(&served.resources(), false, discovery_version)
+                    discovery::aggregated_document(&served.resources(), false, discovery_version)
                 };
                 let build = move |served: &Served| {
                     aggregation::discovery::aggregated(local(served), &served.others)
@@ -117,21 +117,17 @@ pub async fn handle(server: &ApiServer, call: &Call) -> Result<Response<Body>, S
         ),
         [".well-known", "openid-configuration"] => {
             let keys = server.authenticator.keys();
-            let keys_uri = &server.options.settings.keys_uri;
+            let keys_uri = &server.options.settings.jwks_uri;
             let document = crate::auth::keys::discovery_document(
                 server.authenticator.issuer(),
                 keys_uri,
                 keys,
             );
-            Ok(cacheable_response("application/json", &document, keys.published_for()))
+            Ok(cacheable_response("application/json", &document, keys.jwks_max_age()))
         }
         ["openid", "v1", "jwks"] => {
             let keys = server.authenticator.keys();
-            Ok(cacheable_response(
-                "application/jwk-set+json",
-                &keys.web_keys(),
-                keys.published_for(),
-            ))
+            Ok(cacheable_response("application/jwk-set+json", &keys.jwks(), keys.jwks_max_age()))
         }
         ["openapi", rest @ ..] => crate::openapi::handle(server, call, rest).await,
         _ => Err(Status::no_such_path()),
@@ -235,7 +231,7 @@ fn served_version() -> Value {
         "emulationMajor": version::MAJOR,
         "emulationMinor": version::MINOR,
         "minCompatibilityMajor": version::MAJOR,
-        "minCompatibilityMinor": version::MINOR_BEFORE,
+        "minCompatibilityMinor": version::PREVIOUS_MINOR,
         "gitVersion": version::GIT_VERSION,
         "gitCommit": "",
         "gitTreeState": "",

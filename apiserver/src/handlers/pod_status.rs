@@ -3,7 +3,7 @@
 
 use http::{Response, StatusCode};
 use kontiki_api::{
-    object::{SectionName, keep},
+    object::{SectionName, restore_field},
     patch::PatchType,
     registry::Resource,
     status::Status,
@@ -46,7 +46,7 @@ pub(super) async fn try_update(
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Option<Response<Body>>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let mut request = Request::of(call, resource, Operation::Update, &call.info.name)?;
+    let mut request = Request::from_call(call, resource, Operation::Update, &call.info.name)?;
     if request.dry_run || !server.admission.try_reduce(&mut request) {
         return Ok(None);
     }
@@ -66,7 +66,7 @@ pub(super) async fn try_update(
             };
             // The error for a bad patch quotes the whole pod.
             let Ok(mut new) = compute(&old) else { return Ok(None) };
-            keep(&mut new, &old, "spec");
+            restore_field(&mut new, &old, "spec");
             match update_attempt.admit_and_validate(new, &old, &hooks).await {
                 Ok(admitted) if admitted.should_delete => return Ok(None),
                 admitted => admitted.and_then(|admitted| omitted.join(&admitted.object)),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kontiki_api::{
-    object::{Encoded, Parts, Section, SectionName, Templates, readable_bytes_with},
+    object::{Encoded, Parts, Section, SectionName, Templates, checked_stored_bytes_with},
     status::Status,
 };
 use serde_json::{
@@ -56,6 +56,6 @@ impl OmittedSections {
     pub fn join(&self, reduced: &Value) -> Result<Bytes, Status> {
         let mut encoded = vec![("spec", self.spec.as_slice())];
         encoded.extend(self.managed_fields.as_deref().map(|json| ("managedFields", json)));
-        readable_bytes_with(reduced, &encoded)
+        checked_stored_bytes_with(reduced, &encoded)
     }
 }

@@ -3,11 +3,11 @@
 use http::{Response, StatusCode};
 use jiff::Timestamp;
 use kontiki_api::{
-    decode::{self, Expected},
+    decode::{self, ExpectedType},
     duration,
     field::FieldError,
     kinds::common::{AGE, column},
-    managed::{self, FieldSet, OneVersion, Owned, Writer},
+    managed::{self, FieldSet, ObjectSchema, SingleVersion, Writer},
     object::{Pointer, meta, text},
     patch,
     registry::Resource,
@@ -138,7 +138,13 @@ fn to_representation(scale: Value, accepted: &Accepted, include: IncludeObject) 
                 count("/status/replicas"),
                 json!(age),
             ];
-            table::of_part(COLUMNS, cells, &scale, include, &encode::meta_version(version))
+            table::subresource_table(
+                COLUMNS,
+                cells,
+                &scale,
+                include,
+                &encode::meta_version(version),
+            )
         }
     }
 }
@@ -179,10 +185,10 @@ pub async fn handle(
     }
     let accepted = negotiate::accept_without_tables(&call.headers)?;
     let subresource = resource.subresource("scale").ok_or_else(Status::no_such_path)?;
-    let expected = Expected::of_subresource(resource, subresource)
+    let expected = ExpectedType::for_subresource(resource, subresource)
         .ok_or_else(|| Status::internal_error("Scale has no schema"))?;
     let (change, options) = parse_change(call, resource, expected)?;
-    let mut request = Request::of(call, resource, Operation::Update, name)?;
+    let mut request = Request::from_call(call, resource, Operation::Update, name)?;
     request.subresource = "scale";
     let writer = Writer {
         manager: &options.manager,
@@ -216,10 +222,10 @@ pub async fn handle(
         let updated = match requested {
             Ok(mut scale) => {
                 if !matches!(change, Change::Apply(..)) {
-                    let schema = Owned::of(expected.type_);
+                    let schema = ObjectSchema::for_type(expected.type_);
                     managed::update(
                         &schema,
-                        &OneVersion(&schema),
+                        &SingleVersion(&schema),
                         &old_scale,
                         &mut scale,
                         &FieldSet::default(),
@@ -267,7 +273,7 @@ pub async fn handle(
 fn parse_change(
     call: &Call,
     resource: &Resource,
-    expected: Expected<'static>,
+    expected: ExpectedType<'static>,
 ) -> Result<(Change, options::WriteOptions), Status> {
     if call.info.verb == "update" {
         let options = options::parse(call, "UpdateOptions", false)?;
@@ -285,7 +291,7 @@ fn parse_change(
             api_version: "autoscaling/v1".into(),
             kind: "Scale",
             subresource: "scale",
-            ignored_fields: FieldSet::of(&[&["status"]]),
+            ignored_fields: FieldSet::from_paths(&[&["status"]]),
         };
         return Ok((Change::Apply(apply_request, target), options));
     }
@@ -369,7 +375,8 @@ mod tests {
 
     #[test]
     fn scale_reports_replicas_and_selector() {
-        let resource = kontiki_api::registry::of(&kontiki_api::resources::DEPLOYMENTS).unwrap();
+        let resource =
+            kontiki_api::registry::find_by_key(&kontiki_api::resources::DEPLOYMENTS).unwrap();
         for selector in [json!({"matchLabels": {"app": "x"}}), json!({"app": "x"})] {
             let scale = scale_of(
                 resource,

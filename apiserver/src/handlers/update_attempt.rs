@@ -94,7 +94,7 @@ impl UpdateAttempt<'_> {
                 .into_iter()
                 .for_each(|warning| self.request.warn(warning));
         }
-        managed::keep_times(old, &mut new);
+        managed::restore_timestamps(old, &mut new);
         let should_delete = meta::is_deleting(&new) && is_ready_for_removal(self.resource, &new);
         let key_claims = if should_delete {
             on_remove(self.resource, old)
@@ -113,7 +113,7 @@ impl UpdateAttempt<'_> {
         if !sent.is_empty() && sent != "0" && sent != current {
             return Err(Status::modified(key.group, key.plural, name));
         }
-        if matches!(sent, "" | "0") && self.resource.stored().needs_version() {
+        if matches!(sent, "" | "0") && self.resource.stored().requires_resource_version() {
             let error = FieldError::invalid(
                 "metadata.resourceVersion",
                 &json!(0),
@@ -138,7 +138,7 @@ impl UpdateAttempt<'_> {
                 strategy.prepare_for_update(new, old);
                 strategy.complete_update("", new, old, Timestamp::now());
                 if strategy.has_generation() {
-                    object::count_generation(new, old, strategy.counted_metadata());
+                    object::update_generation(new, old, strategy.generation_metadata_field());
                 }
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
                 errors.extend(object::validate_generate_name(new, strategy));
@@ -160,25 +160,25 @@ impl UpdateAttempt<'_> {
                 // subresource.
                 new["status"] = old["status"].clone();
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
-                errors.extend(strategy.validate_part_update(self.target.name(), new, old));
+                errors.extend(strategy.validate_subresource_update(self.target.name(), new, old));
                 errors
             }
             WriteTarget::Subresource(name) => {
                 let sent = meta::text(new, "uid").to_owned();
-                strategy.prepare_for_part_update(name, new, old);
+                strategy.prepare_for_subresource_update(name, new, old);
                 // A subresource update cannot start or alter a deletion.
                 ["deletionTimestamp", "deletionGracePeriodSeconds"]
                     .into_iter()
                     .for_each(|field| meta::copy(new, old, field));
                 strategy.complete_update(name, new, old, Timestamp::now());
                 if strategy.has_generation() {
-                    object::count_generation(new, old, strategy.counted_metadata());
+                    object::update_generation(new, old, strategy.generation_metadata_field());
                 }
                 // Validate the submitted UID: the client may have meant a deleted object with the
                 // same name.
                 meta::set(new, "uid", sent);
                 let mut errors = object::validate_object_meta_update(new, old, strategy);
-                errors.extend(strategy.validate_part_update(name, new, old));
+                errors.extend(strategy.validate_subresource_update(name, new, old));
                 errors
             }
         }

@@ -112,7 +112,7 @@ pub async fn create_object(
     mut object: Value,
     field_management: FieldManagement<'_>,
 ) -> Result<Response<Body>, Status> {
-    if resource.strategy.custom().is_some_and(|served| served.definition.is_terminating) {
+    if resource.strategy.custom().is_some_and(|served| served.crd.is_terminating) {
         let message = "create not allowed while custom resource definition is terminating";
         return Err(Status::forbidden(
             resource.key.group,
@@ -127,7 +127,7 @@ pub async fn create_object(
         meta::resource_version(&object).parse::<u64>().is_ok_and(|version| version != 0);
     let sets_version_on_create = call.info.verb == "create" && has_resource_version;
     call.warnings.extend(dedup_owner_references(&mut object, Stage::BeforeAdmission));
-    object::forget_system_fields(&mut object);
+    object::clear_system_fields(&mut object);
     let mut object = resource.to_stored(object);
     let strategy = resource.stored().strategy;
     let mut errors = match field_management {
@@ -138,7 +138,7 @@ pub async fn create_object(
     };
     let requested = meta::name(&object).to_owned();
     let generate_name = meta::text(&object, "generateName").to_owned();
-    let mut request = Request::of(call, resource, Operation::Create, &requested)?;
+    let mut request = Request::from_call(call, resource, Operation::Create, &requested)?;
     request.generate_name = &generate_name;
     server.admission.mutate(&request, &mut object, &Value::Null).await?;
     call.warnings.extend(dedup_owner_references(&mut object, Stage::AfterAdmission));
@@ -197,7 +197,7 @@ pub(super) enum Stage {
 
 /// Removes duplicate `ownerReferences` and returns a warning if there were any.
 pub(super) fn dedup_owner_references(object: &mut Value, stage: Stage) -> Option<String> {
-    let duplicate_uids = object::dedup_owners(object);
+    let duplicate_uids = object::dedup_owner_references(object);
     let when = match stage {
         Stage::BeforeAdmission => "",
         Stage::AfterAdmission => " after mutating admission happens",
@@ -224,7 +224,7 @@ async fn store_new(
         return Box::pin(dry_run_create(server, request, &object)).await;
     }
     let resource = request.resource;
-    let preconditions = request.take_conditions();
+    let preconditions = request.take_preconditions();
     loop {
         let mut new = server.storage.prepare(resource, object).await?;
         let mut created = server.storage.create(resource, &new, &key_claims, &preconditions).await;
@@ -236,7 +236,9 @@ async fn store_new(
                 Box::pin(server.storage.create(resource, &new, &key_claims, &preconditions)).await;
         }
         match created? {
-            None => return Err(namespace::ended(server.admission.context(), request).await),
+            None => {
+                return Err(namespace::precondition_error(server.admission.context(), request).await);
+            }
             Some(
                 WriteResult::Stored(encoded)
                 | WriteResult::Removed(encoded)
@@ -308,7 +310,7 @@ pub fn check_name(object: &Value, call: &Call) -> Result<(), Status> {
     let name = meta::name(object);
     let url_name = &call.info.name;
     match name {
-        "" => Err(patch::nameless(url_name)),
+        "" => Err(patch::missing_name_error(url_name)),
         name if name == url_name => Ok(()),
         name => Err(Status::bad_request(format!(
             "the name of the object ({name}) does not match the name on the URL ({url_name})"
@@ -349,7 +351,7 @@ pub async fn update(
         Err(status)
             if is_missing(&status, call, resource)
                 && target == WriteTarget::Main
-                && resource.stored().is_created_by_update() =>
+                && resource.stored().allows_create_on_update() =>
         {
             create_by_update(server, call, resource, read()?, field_management).await
         }
@@ -446,7 +448,7 @@ pub async fn update_with(
     mut compute: impl FnMut(&Value) -> Result<Value, Status>,
 ) -> Result<Response<Body>, Status> {
     let accepted = negotiate::accept(&call.headers, resource)?;
-    let request = Request::of(call, resource, Operation::Update, &call.info.name)?;
+    let request = Request::from_call(call, resource, Operation::Update, &call.info.name)?;
     let update_attempt =
         UpdateAttempt { server, resource, target, field_management, request: &request };
     let mut hooks = Hooks::new(server, &request);

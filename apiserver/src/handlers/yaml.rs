@@ -6,7 +6,7 @@ pub use kontiki_yaml::{Document, decode, encode, to_utf8, unmarshal_error};
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use kontiki_yaml::REPEATED_MAX;
+    use kontiki_yaml::REPORTED_DUPLICATES_MAX;
 
     use super::*;
 
@@ -19,11 +19,11 @@ mod tests {
                     - \"x\\u00e9\"\n\
                     - ? k\n  : >-\n    0x1F\n";
         for valid in [yaml, r#"{"a": [1, -2.5e3, null, {"ü": "\u00e9"}], "a": true}"#] {
-            assert_eq!(decode(valid.as_bytes()).unwrap().repeated.len(), 1, "{valid}");
+            assert_eq!(decode(valid.as_bytes()).unwrap().duplicate_keys.len(), 1, "{valid}");
             for text in crate::testing::corruption::corrupted_copies(valid.as_bytes(), 2000) {
                 let Ok(document) = decode(&text) else { continue };
                 assert!(std::str::from_utf8(&text).is_ok(), "{text:?}");
-                assert!(document.repeated.len() <= REPEATED_MAX, "{text:?}");
+                assert!(document.duplicate_keys.len() <= REPORTED_DUPLICATES_MAX, "{text:?}");
             }
         }
     }

@@ -4,7 +4,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use kontiki_api::{
     status::Status,
     version::GIT_VERSION,
-    zpages::{self, Component, Page},
+    zpages::{self, Component, ZPageResponse},
 };
 use serde_json::Value;
 
@@ -66,14 +66,14 @@ pub fn flagz(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> 
 
 fn component(server: &ApiServer) -> Component<'_> {
     let version = GIT_VERSION.trim_start_matches('v');
-    Component { name: "apiserver", started: server.started, version }
+    Component { name: "apiserver", started_at: server.started, version }
 }
 
 fn accept(call: &Call) -> &str {
     call.headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
-fn to_response(page: Page) -> Response<Body> {
+fn to_response(page: ZPageResponse) -> Response<Body> {
     let media = HeaderValue::from_static(page.media_type);
     let mut response = response::with_body(StatusCode::OK, media, response::full(page.body.into()));
     if let Some(warning) = &page.warning {

@@ -1,7 +1,7 @@
 //! Pod log options: validated here, so that the client gets a Status on error, and then passed to
 //! the kubelet.
 
-use kontiki_api::{decode::read_time, field::FieldError, status::Status};
+use kontiki_api::{decode::normalize_time, field::FieldError, status::Status};
 
 use crate::{handlers::read::parse_integer, request::RequestInfo};
 
@@ -22,7 +22,7 @@ pub(super) fn parse_options(info: &RequestInfo) -> Result<Vec<(&'static str, Str
     let since_time =
         info.query.get("sinceTime").filter(|text| !matches!(text.as_str(), "" | "null"));
     let since_time = since_time
-        .map(|text| read_time(text, false))
+        .map(|text| normalize_time(text, false))
         .transpose()
         .map_err(|error| Status::bad_request(error.to_string()))?;
     let tail = number("tailLines")?;

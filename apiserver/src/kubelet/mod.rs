@@ -65,7 +65,7 @@ impl KubeletClient {
         let connector = |trust| tls::config(trust, identity.clone()).map(TlsConnector::from);
         Ok(Self {
             connector: Reloading::fixed(connector(trust)?),
-            unverified: connector(Trust::Anyone)?,
+            unverified: connector(Trust::Insecure)?,
         })
     }
 
@@ -79,11 +79,11 @@ impl KubeletClient {
         identity: Option<Arc<dyn ResolvesClientCert>>,
     ) -> io::Result<Self> {
         let unverified = TlsConnector::from(
-            tls::config(Trust::Anyone, identity.clone()).map_err(io::Error::other)?,
+            tls::config(Trust::Insecure, identity.clone()).map_err(io::Error::other)?,
         );
         let connector = Reloading::new(vec![path.clone()], move || -> io::Result<TlsConnector> {
             let pem = std::fs::read(&path)?;
-            tls::config(Trust::Authorities(&pem), identity.clone())
+            tls::config(Trust::CaBundle(&pem), identity.clone())
                 .map(TlsConnector::from)
                 .map_err(io::Error::other)
         })?;
@@ -100,7 +100,7 @@ impl KubeletClient {
 
     /// The TLS connector for kubelets, including the client certificate.
     pub fn connector(&self) -> TlsConnector {
-        TlsConnector::clone(&self.connector.now())
+        TlsConnector::clone(&self.connector.current())
     }
 
     /// Sends a GET to a kubelet and reads the whole response body within `timeout`.
@@ -175,19 +175,17 @@ async fn fetch(
     namespace: &str,
     name: &str,
 ) -> Result<Value, Status> {
-    let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(key).ok_or_else(Status::no_such_path)?;
     Ok(server.storage.get(resource, namespace, name).await?.encoded.value())
 }
 
 /// Fetches the pod named in the request.
-#[deprecated(note = "pod=>get_pod")]
-async fn pod(server: &ApiServer, call: &Call) -> Result<Value, Status> {
+async fn get_pod(server: &ApiServer, call: &Call) -> Result<Value, Status> {
     fetch(server, &PODS, &call.info.namespace, &call.info.name).await
 }
 
 /// Resolves the kubelet address of a pod's node.
-#[deprecated(note = "target=>resolve_target")]
-async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
+async fn resolve_target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
     let node = text(pod, "/spec/nodeName");
     if node.is_empty() {
         return Err(Status::bad_request(format!(
@@ -212,7 +210,7 @@ async fn target(server: &ApiServer, pod: &Value) -> Result<Target, Status> {
         )
     };
     let (address, port) =
-        address_of(&node, &server.options.settings.kubelet_addresses).ok_or_else(no_address)?;
+        address_of(&node, &server.options.settings.kubelet_address_types).ok_or_else(no_address)?;
     Ok(Target {
         namespace: meta::namespace(pod).to_owned(),
         pod: meta::name(pod).to_owned(),
@@ -242,8 +240,7 @@ pub fn address_of(node: &Value, types: &[String]) -> Option<(String, u16)> {
 }
 
 /// Validates the requested container name, or defaults to the pod's only container.
-#[deprecated(note = "container=>select_container")]
-fn container(pod: &Value, requested: &str) -> Result<String, Status> {
+fn select_container(pod: &Value, requested: &str) -> Result<String, Status> {
     let lists = ["initContainers", "containers", "ephemeralContainers"]
         .map(|list| pod["spec"][list].as_array());
     let names: Vec<&str> =
@@ -270,8 +267,7 @@ fn client(server: &ApiServer) -> Result<&KubeletClient, Status> {
         .ok_or_else(|| Status::service_unavailable("this server has no kubelet client configured"))
 }
 
-#[deprecated(note = "request=>build_request")]
-fn request(
+fn build_request(
     method: Method,
     path: &str,
     query: &[(&str, String)],
@@ -364,17 +360,17 @@ where
 /// Handles `get` of `pods/log`.
 pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Status> {
     let query = log_query::parse_options(&call.info)?;
-    let pod = pod(server, call).await?;
-    let container = container(&pod, call.info.parameter("container"))?;
+    let pod = get_pod(server, call).await?;
+    let container = select_container(&pod, call.info.parameter("container"))?;
     if text(&pod, "/spec/nodeName").is_empty() {
         // An unscheduled pod has no logs.
         let mut response = Response::new(response::full(Bytes::new()));
         *response.status_mut() = StatusCode::NO_CONTENT;
         return Ok(response);
     }
-    let target = target(server, &pod).await?;
+    let target = resolve_target(server, &pod).await?;
     let path = format!("/containerLogs/{}/{}/{container}", target.namespace, target.pod);
-    let request = request(Method::GET, &path, &query, HeaderMap::new(), &target.address)?;
+    let request = build_request(Method::GET, &path, &query, HeaderMap::new(), &target.address)?;
     let client = client(server)?;
     let unverified = call.info.flag("insecureSkipTLSVerifyBackend").then(|| client.unverified());
     let result =
@@ -408,16 +404,15 @@ pub async fn logs(server: &ApiServer, call: &Call) -> Result<Response<Body>, Sta
 }
 
 /// Handles `get` and `create` of `pods/exec` and `pods/attach`.
-#[deprecated(note = "session=>exec_or_attach")]
-pub async fn session(
+pub async fn exec_or_attach(
     server: &ApiServer,
     call: &Call,
     kind: &str,
     options: &Value,
 ) -> Result<Response<Body>, Status> {
-    let pod = pod(server, call).await?;
-    let container = container(&pod, text(options, "/container"))?;
-    let target = target(server, &pod).await?;
+    let pod = get_pod(server, call).await?;
+    let container = select_container(&pod, text(options, "/container"))?;
+    let target = resolve_target(server, &pod).await?;
     let streams = [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")];
     let streams = streams
         .into_iter()
@@ -427,7 +422,7 @@ pub async fn session(
     let query: Vec<_> =
         streams.chain(command.map(|argument| ("command", argument.to_owned()))).collect();
     let path = format!("/{kind}/{}/{}/{container}", target.namespace, target.pod);
-    join(server, call, &target, &path, &query).await
+    proxy_upgrade(server, call, &target, &path, &query).await
 }
 
 /// Handles `get` and `create` of `pods/portforward`.
@@ -436,17 +431,16 @@ pub async fn port_forward(
     call: &Call,
     options: &Value,
 ) -> Result<Response<Body>, Status> {
-    let target = target(server, &pod(server, call).await?).await?;
+    let target = resolve_target(server, &get_pod(server, call).await?).await?;
     let ports = options["ports"].as_array().into_iter().flatten();
     let query: Vec<_> = ports.map(|port| ("port", port.to_string())).collect();
     let path = format!("/portForward/{}/{}", target.namespace, target.pod);
-    join(server, call, &target, &path, &query).await
+    proxy_upgrade(server, call, &target, &path, &query).await
 }
 
 /// Proxies the client's upgraded connection to the kubelet. For a gRPC call, returns the kubelet
 /// connection as a response extension instead.
-#[deprecated(note = "join=>proxy_upgrade")]
-async fn join(
+async fn proxy_upgrade(
     server: &ApiServer,
     call: &Call,
     target: &Target,
@@ -468,7 +462,7 @@ async fn join(
             headers.append(name.clone(), value.clone());
         }
     }
-    let request = request(Method::GET, path, query, headers, &target.address)?;
+    let request = build_request(Method::GET, path, query, headers, &target.address)?;
     let result = client.send(&target.address, target.port, request).await;
     let mut kubelet_response =
         result.map_err(|error| unreachable_status("error dialing backend", &error))?;

@@ -8,19 +8,22 @@ use crate::testing::extension::{Extension, TestCa};
 #[test]
 fn container_name_is_validated_or_defaulted() {
     let entry = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}]}});
-    assert_eq!(container(&entry, "").unwrap(), "a");
-    assert_eq!(container(&entry, "x").unwrap_err().message, "container x is not valid for pod p");
+    assert_eq!(select_container(&entry, "").unwrap(), "a");
+    assert_eq!(
+        select_container(&entry, "x").unwrap_err().message,
+        "container x is not valid for pod p"
+    );
     let lists = [("initContainers", "i"), ("containers", "a"), ("ephemeralContainers", "e")];
     let mut several = json!({"metadata": {"name": "p"}, "spec": {}});
     lists.iter().for_each(|(list, name)| several["spec"][list] = json!([{ "name": name }]));
     assert_eq!(
-        (container(&several, "").unwrap(), container(&several, "e").unwrap()),
+        (select_container(&several, "").unwrap(), select_container(&several, "e").unwrap()),
         ("a".to_owned(), "e".to_owned())
     );
     several["spec"]["containers"] = json!([{"name": "a"}, {"name": "b"}]);
     // Only kubectl honours this annotation.
     several["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"] = json!("b");
-    let rejected = container(&several, "").unwrap_err().message;
+    let rejected = select_container(&several, "").unwrap_err().message;
     assert_eq!(rejected, "a container name must be specified for pod p, choose one of: [i a b e]");
 }
 
@@ -53,7 +56,7 @@ async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
     let other_ca = TestCa::new();
     let identity = other_ca.sign("kube-apiserver", &[]).resolver().unwrap();
     let client =
-        KubeletClient::new(Trust::Authorities(other_ca.certificate.as_bytes()), Some(identity))
+        KubeletClient::new(Trust::CaBundle(other_ca.certificate.as_bytes()), Some(identity))
             .unwrap();
     let read = async |client: &KubeletClient| {
         client.get("localhost", kubelet.port, "/", 100, CONNECT_TIMEOUT).await
@@ -66,7 +69,7 @@ async fn only_unverified_client_accepts_untrusted_kubelet_certificate() {
 async fn connection_refused_error_matches_go_format() {
     let port =
         tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
-    let client = KubeletClient::new(Trust::Anyone, None).unwrap();
+    let client = KubeletClient::new(Trust::Insecure, None).unwrap();
     let rejected =
         client.get("127.0.0.1", port, "/", 100, CONNECT_TIMEOUT).await.unwrap_err().to_string();
     assert_eq!(rejected, format!("dial tcp 127.0.0.1:{port}: connect: connection refused"));

@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use kontiki_metrics::histograms;
+use kontiki_metrics::histogram_family;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -59,14 +59,14 @@ fn policy_histogram() -> Histogram {
 }
 
 static STEPS: LazyLock<Family<StepLabels, Histogram>> =
-    LazyLock::new(|| histograms(latency_histogram));
+    LazyLock::new(|| histogram_family(latency_histogram));
 static PLUGINS: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| histograms(latency_histogram));
+    LazyLock::new(|| histogram_family(latency_histogram));
 static WEBHOOKS: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| histograms(webhook_histogram));
+    LazyLock::new(|| histogram_family(webhook_histogram));
 static POLICIES: LazyLock<Family<PolicyLabels, Counter>> = LazyLock::new(Family::default);
 static POLICY_SECONDS: LazyLock<Family<PolicyLabels, Histogram>> =
-    LazyLock::new(|| histograms(policy_histogram));
+    LazyLock::new(|| histogram_family(policy_histogram));
 
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_admission_{name}_admission_duration_seconds");

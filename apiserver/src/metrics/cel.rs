@@ -6,11 +6,11 @@
 use std::{sync::LazyLock, time::Instant};
 
 use kontiki_api::{field::FieldError, strategy::Strategy};
-use kontiki_metrics::usual;
+use kontiki_metrics::default_histogram;
 use prometheus_client::{metrics::histogram::Histogram, registry::Registry};
 
-static COMPILATION: LazyLock<Histogram> = LazyLock::new(usual);
-static EVALUATION: LazyLock<Histogram> = LazyLock::new(usual);
+static COMPILATION: LazyLock<Histogram> = LazyLock::new(default_histogram);
+static EVALUATION: LazyLock<Histogram> = LazyLock::new(default_histogram);
 
 pub fn register(registry: &mut Registry) {
     let name = |name: &str| format!("apiserver_cel_{name}_duration_seconds");

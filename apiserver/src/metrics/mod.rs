@@ -18,8 +18,7 @@ use prometheus_client::metrics::gauge::Gauge;
 pub(crate) struct InFlight(Gauge);
 
 impl InFlight {
-    #[deprecated(note = "begin=>start")]
-    pub(crate) fn begin(gauge: &Gauge) -> Self {
+    pub(crate) fn start(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }

@@ -71,7 +71,8 @@ impl Collector for Objects {
             None,
             MetricType::Gauge,
         )?;
-        if let Some(services) = registry::of(&API_SERVICES).and_then(|resource| self.0.of(resource))
+        if let Some(services) =
+            registry::find_by_key(&API_SERVICES).and_then(|resource| self.0.get(resource))
         {
             for service in services.snapshot().values() {
                 let available = condition(&service.encoded.value(), "Available")

@@ -8,7 +8,7 @@ use std::{
 };
 
 use kontiki_api::{
-    kinds::pod::resources::{Amounts, pod_limits, pod_requests},
+    kinds::pod::resources::{ResourceQuantities, pod_limits, pod_requests},
     object::{Pointer, meta, text},
     registry,
     resources::PODS,
@@ -24,11 +24,10 @@ use serde_json::Value;
 use crate::cache::Caches;
 
 /// Renders `/metrics/resources`.
-#[deprecated(note = "page=>render")]
-pub fn page(caches: &Arc<Caches>) -> Result<String, Error> {
+pub fn render(caches: &Arc<Caches>) -> Result<String, Error> {
     let mut registry = Registry::default();
     registry.register_collector(Box::new(Pods(Arc::clone(caches))));
-    kontiki_metrics::text(&registry)
+    kontiki_metrics::encode_registry(&registry)
 }
 
 struct Pods(Arc<Caches>);
@@ -41,7 +40,8 @@ impl fmt::Debug for Pods {
 
 impl Collector for Pods {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
-        let Some(cache) = registry::of(&PODS).and_then(|resource| self.0.of(resource)) else {
+        let Some(cache) = registry::find_by_key(&PODS).and_then(|resource| self.0.get(resource))
+        else {
             return Ok(());
         };
         let pods: Vec<Value> = cache
@@ -50,7 +50,7 @@ impl Collector for Pods {
             .map(|object| object.encoded.value())
             .filter(is_reported)
             .collect();
-        type Total = fn(&Value) -> Amounts;
+        type Total = fn(&Value) -> ResourceQuantities;
         let totals: [(&str, &str, Total); 2] = [
             ("kube_pod_resource_request", "Resource requests of a pod", pod_requests),
             ("kube_pod_resource_limit", "Resource limits of a pod", pod_limits),

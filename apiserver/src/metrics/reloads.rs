@@ -67,8 +67,7 @@ impl Reloads {
     }
 
     /// Records the hash of the active configuration.
-    #[deprecated(note = "in_force=>set_active_hash")]
-    pub fn in_force(&self, hash: &str) {
+    pub fn set_active_hash(&self, hash: &str) {
         self.configuration.clear();
         let labels = ConfigurationLabels {
             apiserver_id_hash: self.server_hash.clone(),
@@ -78,8 +77,7 @@ impl Reloads {
     }
 
     /// Records the result and time of a reload attempt.
-    #[deprecated(note = "reloaded=>record_reload")]
-    pub fn reloaded(&self, succeeded: bool, now: Timestamp) {
+    pub fn record_reload(&self, succeeded: bool, now: Timestamp) {
         let status = if succeeded { "success" } else { "failure" };
         let labels = ReloadLabels { status, apiserver_id_hash: self.server_hash.clone() };
         self.reloads.get_or_create(&labels).inc();

@@ -10,7 +10,7 @@ use std::{
 
 use http::{HeaderMap, Method, StatusCode, header};
 use kontiki_api::resources::{COMPONENT_STATUSES, ENDPOINTS, ResourceKey};
-use kontiki_metrics::histograms;
+use kontiki_metrics::histogram_family;
 use kontiki_store::kv::Kv;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::{
@@ -129,9 +129,9 @@ impl Requests {
         let storage = Family::<StorageLabels, Gauge>::default();
         let metrics = Self {
             responses: Family::default(),
-            seconds: histograms(|| Histogram::new(LATENCY_BUCKETS)),
-            sli_seconds: histograms(|| Histogram::new(LATENCY_BUCKETS.into_iter().skip(2))),
-            bytes: histograms(|| Histogram::new(SIZE_BUCKETS)),
+            seconds: histogram_family(|| Histogram::new(LATENCY_BUCKETS)),
+            sli_seconds: histogram_family(|| Histogram::new(LATENCY_BUCKETS.into_iter().skip(2))),
+            bytes: histogram_family(|| Histogram::new(SIZE_BUCKETS)),
             long_running: Family::default(),
             terminations: Family::default(),
             deprecated: Family::default(),
@@ -193,8 +193,7 @@ impl Requests {
 
     /// Returns a request's series. Unserved resources get empty labels, so that clients cannot
     /// inflate cardinality.
-    #[deprecated(note = "of=>series")]
-    pub(crate) fn of(
+    pub(crate) fn series(
         &self,
         info: &RequestInfo,
         headers: &HeaderMap,
@@ -229,8 +228,7 @@ impl Requests {
     }
 
     /// Records a response as it starts. `bytes` is its length, if known.
-    #[deprecated(note = "count=>observe")]
-    pub(crate) fn count(
+    pub(crate) fn observe(
         &self,
         series: &Series,
         code: StatusCode,
@@ -275,7 +273,7 @@ impl Requests {
     /// Counts a request as in flight until the returned guard is dropped.
     pub(crate) fn in_flight(&self, info: &RequestInfo) -> InFlight {
         let is_read_only = matches!(info.verb.as_str(), "get" | "list" | "watch");
-        InFlight::begin(if is_read_only {
+        InFlight::start(if is_read_only {
             &self.read_only_in_flight
         } else {
             &self.mutating_in_flight
@@ -284,7 +282,7 @@ impl Requests {
 
     /// Counts a watch as open until the returned guard is dropped.
     pub(crate) fn long_running(&self, info: &RequestInfo, headers: &HeaderMap) -> InFlight {
-        InFlight::begin(
+        InFlight::start(
             &self.long_running.get_or_create(&RequestLabels::new(info, headers, true).request),
         )
     }

@@ -4,7 +4,7 @@
 use std::{sync::LazyLock, time::Instant};
 
 use kontiki_api::registry::Resource;
-use kontiki_metrics::histograms;
+use kontiki_metrics::histogram_family;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -23,7 +23,7 @@ struct Labels {
 static REQUESTS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static ERRORS: LazyLock<Family<Labels, Counter>> = LazyLock::new(Family::default);
 static DURATIONS: LazyLock<Family<Labels, Histogram>> =
-    LazyLock::new(|| histograms(|| Histogram::new(LATENCY_BUCKETS)));
+    LazyLock::new(|| histogram_family(|| Histogram::new(LATENCY_BUCKETS)));
 
 pub fn register(registry: &mut Registry) {
     registry.register(

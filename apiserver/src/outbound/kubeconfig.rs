@@ -174,9 +174,9 @@ impl Endpoint {
         let credential = credential(&user, read)?;
         let identity = credential.identity.as_ref().map(Identity::resolver).transpose()?;
         let trust = match &ca_bundle {
-            _ if target.insecure => tls::Trust::Anyone,
-            Some(ca_bundle) => tls::Trust::Authorities(ca_bundle),
-            None => tls::Trust::Machine,
+            _ if target.insecure => tls::Trust::Insecure,
+            Some(ca_bundle) => tls::Trust::CaBundle(ca_bundle),
+            None => tls::Trust::SystemRoots,
         };
         let tls = match url.scheme() {
             "http" => None,

@@ -47,7 +47,7 @@ pub use self::{
     connections::Connections,
     credentials::{Credential, Credentials},
     error::{ConfigError, LoadError},
-    resolve::{addresses, slices},
+    resolve::{endpoint_slices, resolve_addresses},
 };
 use crate::{storage::Storage, tcp::set_socket_options};
 
@@ -160,9 +160,9 @@ impl Target {
     #[must_use]
     pub fn trust(&self) -> tls::Trust<'_> {
         match &self.ca_bundle {
-            _ if self.insecure => tls::Trust::Anyone,
-            empty if empty.is_empty() => tls::Trust::Machine,
-            bundle => tls::Trust::Authorities(bundle),
+            _ if self.insecure => tls::Trust::Insecure,
+            empty if empty.is_empty() => tls::Trust::SystemRoots,
+            bundle => tls::Trust::CaBundle(bundle),
         }
     }
 
@@ -342,7 +342,7 @@ pub async fn post_json(
     let tls_config =
         || tls::config(target.trust(), identity.map(Identity::resolver).transpose()?).map(Some);
     let result = async {
-        let addresses = addresses(storage, target).await?;
+        let addresses = resolve_addresses(storage, target).await?;
         storage.connections.send(addresses, target, identity, tls_config, request, deadline).await
     };
     let result = tokio::time::timeout_at(deadline, result).await;
@@ -453,10 +453,13 @@ mod tests {
     #[test]
     fn system_roots_are_used_without_ca_bundle() {
         let target = |config: Value| Target::from_client_config(&config).unwrap();
-        assert!(matches!(target(json!({"url": "https://h.example"})).trust(), tls::Trust::Machine));
+        assert!(matches!(
+            target(json!({"url": "https://h.example"})).trust(),
+            tls::Trust::SystemRoots
+        ));
         assert!(matches!(
             target(json!({"url": "https://h.example", "caBundle": "eA=="})).trust(),
-            tls::Trust::Authorities(b"x")
+            tls::Trust::CaBundle(b"x")
         ));
     }
 

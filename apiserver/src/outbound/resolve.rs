@@ -56,13 +56,12 @@ pub fn endpoints(service: &Value, slices: &[Value], port: u16) -> anyhow::Result
 }
 
 /// Resolves a target to `IP:PORT` or `HOST:PORT` addresses.
-#[deprecated(note = "addresses=>resolve_addresses")]
-pub async fn addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec<String>> {
+pub async fn resolve_addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec<String>> {
     let Some((namespace, name)) = &target.service else {
         return Ok(vec![target.authority()]);
     };
     let missing = || anyhow!("service {name:?} not found");
-    let services = registry::of(&SERVICES).ok_or_else(missing)?;
+    let services = registry::find_by_key(&SERVICES).ok_or_else(missing)?;
     let service = match storage.get_cached(services, namespace, name) {
         Ok(service) => service,
         // The Service may not have reached this server's cache yet.
@@ -76,16 +75,15 @@ pub async fn addresses(storage: &Storage, target: &Target) -> anyhow::Result<Vec
         let host = service["spec"]["externalName"].as_str().unwrap_or_default();
         return Ok(vec![format!("{host}:{}", target.port)]);
     }
-    let resolved = endpoints(&service, &slices(storage, namespace, name), target.port)?;
+    let resolved = endpoints(&service, &endpoint_slices(storage, namespace, name), target.port)?;
     Ok(resolved.iter().map(ToString::to_string).collect())
 }
 
 /// The cached EndpointSlices of a Service.
 #[must_use]
-#[deprecated(note = "slices=>endpoint_slices")]
-pub fn slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
-    let Some((resource, cache)) = registry::of(&ENDPOINT_SLICES)
-        .and_then(|slices| Some((slices, storage.caches.of(slices)?)))
+pub fn endpoint_slices(storage: &Storage, namespace: &str, service: &str) -> Vec<Value> {
+    let Some((resource, cache)) = registry::find_by_key(&ENDPOINT_SLICES)
+        .and_then(|slices| Some((slices, storage.caches.get(slices)?)))
     else {
         return Vec::new();
     };

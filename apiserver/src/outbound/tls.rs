@@ -22,15 +22,12 @@ use super::ConfigError;
 #[derive(Clone, Copy, Debug)]
 pub enum Trust<'a> {
     /// Verify against this PEM CA bundle.
-    #[deprecated(note = "Authorities=>CaBundle")]
-    Authorities(&'a [u8]),
+    CaBundle(&'a [u8]),
     /// Verify against the system's root CAs.
-    #[deprecated(note = "Machine=>SystemRoots")]
-    Machine,
+    SystemRoots,
     /// Any certificate is accepted, as explicitly configured. Handshake signatures are still
     /// checked.
-    #[deprecated(note = "Anyone=>Insecure")]
-    Anyone,
+    Insecure,
 }
 
 /// Builds a client configuration that verifies servers according to `trust` and gets its
@@ -43,16 +40,16 @@ pub fn config(
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder.with_safe_default_protocol_versions().map_err(ConfigError::Tls)?;
     let builder = match trust {
-        Trust::Anyone => builder
+        Trust::Insecure => builder
             .dangerous()
             .with_custom_certificate_verifier(kontiki_store::tls::insecure_verifier(provider)),
-        Trust::Machine => {
+        Trust::SystemRoots => {
             let mut roots = RootCertStore::empty();
             // Unparsable CA certificates are skipped.
             roots.add_parsable_certificates(SYSTEM_ROOTS.iter().cloned());
             builder.with_root_certificates(roots)
         }
-        Trust::Authorities(pem) => {
+        Trust::CaBundle(pem) => {
             let bundle_certificates =
                 CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect();
             let verifier = CaBundleVerifier::new(bundle_certificates, provider)?;
@@ -216,7 +213,7 @@ mod tests {
                 trusted.pem()
             );
             let connector =
-                TlsConnector::from(config(Trust::Authorities(bundle.as_bytes()), None).unwrap());
+                TlsConnector::from(config(Trust::CaBundle(bundle.as_bytes()), None).unwrap());
             let (client_stream, server_stream) = tokio::io::duplex(1 << 16);
             let (connected, _) = tokio::join!(
                 connector.connect(name.try_into().unwrap(), client_stream),

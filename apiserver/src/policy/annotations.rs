@@ -28,8 +28,11 @@ pub struct AnnotationResults {
 /// Evaluates a policy's `auditAnnotations` for one parameter object. Stops at the first error.
 /// If `ignores_failures` is set, evaluation errors are
 /// skipped, but a result other than string or null still fails. Has no side effects.
-#[deprecated(note = "texts=>evaluate_annotations")]
-pub fn texts(policy: &Value, scope: &Scope<'_>, ignores_failures: bool) -> AnnotationResults {
+pub fn evaluate_annotations(
+    policy: &Value,
+    scope: &Scope<'_>,
+    ignores_failures: bool,
+) -> AnnotationResults {
     let mut entries = Vec::new();
     for annotation in policy["spec"]["auditAnnotations"].as_array().into_iter().flatten() {
         let text = |field: &str| annotation[field].as_str().unwrap_or_default();

@@ -7,7 +7,7 @@ use anyhow::{Context as _, anyhow, bail};
 use async_trait::async_trait;
 use kontiki_api::{
     decode::strict_error,
-    managed::{self, Owned},
+    managed::{self, ObjectSchema},
     object::Pointer,
     patch::{self, JsonPatchError},
     registry::Resource,
@@ -46,12 +46,12 @@ fn merge_apply_configuration(
     object: &Value,
     configuration: &Value,
 ) -> anyhow::Result<Value> {
-    let merge = |owned: &Owned<'_>| {
+    let merge = |owned: &ObjectSchema<'_>| {
         managed::mutate(owned, object, configuration).map_err(|error| anyhow!("{error:#}"))
     };
     let merged = match (resource.strategy.custom(), resource.type_()) {
-        (Some(served), _) => served.owned(merge),
-        (None, Some(type_)) => merge(&Owned::of(type_)),
+        (Some(served), _) => served.with_object_schema(merge),
+        (None, Some(type_)) => merge(&ObjectSchema::for_type(type_)),
         (None, None) => Err(anyhow!("the kind has no schema")),
     };
     let mut merged = merged.context("error applying patch")?;
@@ -87,11 +87,11 @@ fn apply_mutation(
                 .filter(Value::is_array)
                 .context("the expression did not return a list of JSONPatch")?;
             // A failed `test` operation is not an error; it leaves the object unchanged.
-            let patched = patch::json_patch_if_tests_hold(object, patch.to_string().as_bytes());
+            let patched = patch::json_patch_if_tests_pass(object, patch.to_string().as_bytes());
             patched.map(|patched| patched.unwrap_or_else(|| object.clone())).map_err(|error| {
-                let (JsonPatchError::Unreadable(detail)
-                | JsonPatchError::TooMuch(detail)
-                | JsonPatchError::Unfit(detail)) = error;
+                let (JsonPatchError::Malformed(detail)
+                | JsonPatchError::LimitExceeded(detail)
+                | JsonPatchError::OperationFailed(detail)) = error;
                 anyhow!("JSON Patch: {detail}")
             })
         }
@@ -142,8 +142,8 @@ impl Plugin for MutatingAdmissionPolicy {
         if bound.is_empty() {
             return Ok(());
         }
-        let mut hooks = request.hooks(self.name(), object);
-        let cel_authorizer = CelAuthorizer::of(context);
+        let mut hooks = request.take_reinvocation_state(self.name(), object);
+        let cel_authorizer = CelAuthorizer::new(context);
         for bound in bound {
             let name = format!("{}/{}", bound.policy_name(), bound.binding_name());
             if !hooks.should_invoke(&name) {
@@ -155,14 +155,14 @@ impl Plugin for MutatingAdmissionPolicy {
                 continue;
             };
             if bound.policy["spec"]["reinvocationPolicy"] == "IfNeeded" {
-                hooks.wait(name);
+                hooks.add_reinvocable(name);
             }
             // With `IfNeeded`, a policy is reinvoked even after its own changes.
             if changed {
-                hooks.changed();
+                hooks.record_change();
             }
         }
-        request.keep_hooks(self.name(), hooks, object);
+        request.store_reinvocation_state(self.name(), hooks, object);
         Ok(())
     }
 }
@@ -290,7 +290,7 @@ mod tests {
         });
         let base = BTreeMap::from([("object".to_owned(), conditions::dynamic(&deployment))]);
         let scope = Scope::new(&base, &Value::Null, &Value::Null);
-        let resource = registry::of(&DEPLOYMENTS).unwrap();
+        let resource = registry::find_by_key(&DEPLOYMENTS).unwrap();
         let changed = apply_mutation(resource, &deployment, &mutation, &scope).unwrap();
         assert_eq!(changed.pointer(pointer), Some(&expected), "{changed}");
     }

@@ -73,7 +73,7 @@ pub fn candidates(
     prefilter: &Prefilter,
     request: &Request<'_>,
 ) -> Option<Arc<Vec<Arc<Value>>>> {
-    let policies = lookup::all_decoded(&context.storage, kind);
+    let policies = lookup::list_decoded(&context.storage, kind);
     prefilter
         .may_match(
             &policies,
@@ -95,7 +95,7 @@ fn matching_bindings(
     let Some(policies) = candidates(context, policies, prefilter, request) else {
         return Vec::new();
     };
-    let bindings = lookup::all_decoded(&context.storage, bindings);
+    let bindings = lookup::list_decoded(&context.storage, bindings);
     let matcher = Matcher::new(context, request);
     let mut bound = Vec::new();
     for policy in policies.iter() {
@@ -163,7 +163,7 @@ async fn parameters(
         )
     })?;
     let binding_error = |detail: &str| Err(anyhow!("failed to configure binding: {detail}"));
-    let requested = request.shown_namespace();
+    let requested = request.review_namespace();
     let namespace = match (resource.key.namespaced, text(reference, "namespace")) {
         (false, configured) if configured.is_empty() => configured,
         (false, _) => {
@@ -180,7 +180,7 @@ async fn parameters(
         (true, configured) if configured.is_empty() => requested.to_owned(),
         (true, configured) => configured,
     };
-    let cache = context.storage.caches.of(resource).context("params are not cached")?;
+    let cache = context.storage.caches.get(resource).context("params are not cached")?;
     let name = text(reference, "name");
     let objects: Vec<_> = if name.is_empty() {
         let selector = LabelSelector::from_value(&reference["selector"]);

@@ -23,8 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reconciles policy statuses until `cancel` is triggered.
 pub async fn run(storage: Storage, cancel: CancellationToken) {
-    let Some(resource) = registry::of(&VALIDATING_ADMISSION_POLICIES) else { return };
-    let Some(cache) = storage.caches.of(resource) else { return };
+    let Some(resource) = registry::find_by_key(&VALIDATING_ADMISSION_POLICIES) else { return };
+    let Some(cache) = storage.caches.get(resource) else { return };
     let mut updates = storage.caches.changes_of(&[VALIDATING_ADMISSION_POLICIES]);
     let mut synced_version = None;
     let mut needs_retry = false;

@@ -74,7 +74,7 @@ fn evaluate_policy(
         Ok(false) | Err(_) => return Evaluation::default(),
     }
     let denials = evaluate_validations(policy, &scope, ignores_failures);
-    let annotations = annotations::texts(policy, &scope, ignores_failures);
+    let annotations = annotations::evaluate_annotations(policy, &scope, ignores_failures);
     Evaluation { denials, annotations }
 }
 
@@ -206,7 +206,7 @@ impl Plugin for ValidatingAdmissionPolicy {
         let keys = (&VALIDATING_ADMISSION_POLICIES, &VALIDATING_ADMISSION_POLICY_BINDINGS);
         let mut outcome = Ok(());
         let mut annotations = Annotations::default();
-        let cel_authorizer = CelAuthorizer::of(context);
+        let cel_authorizer = CelAuthorizer::new(context);
         // Return the first denial, but collect warnings and annotations from all policies.
         for bound in select(context, keys, &self.0, request, object, old).await {
             let started_at = Instant::now();

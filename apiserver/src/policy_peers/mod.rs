@@ -68,7 +68,7 @@ pub fn requesting_node(call: &Call) -> Option<&str> {
     let is_supported =
         UNSUPPORTED_PARAMETERS.iter().all(|name| call.info.parameter(name).is_empty())
             && !call.headers.contains_key(header::UPGRADE)
-            && negotiate::accept(&call.headers, registry::of(&PODS)?)
+            && negotiate::accept(&call.headers, registry::find_by_key(&PODS)?)
                 .is_ok_and(|accepted| accepted.is_plain());
     is_supported.then_some(node)
 }
@@ -83,7 +83,7 @@ pub async fn is_limited_to_view(server: &ApiServer, call: &Call) -> Result<bool,
     let peers = Attributes { subresource: SUBRESOURCE.to_owned(), ..all_pods };
     let decision = server.access.decide(&call.user, &peers).await?;
     if let Some(entry) = call.audit_entry.as_ref().filter(|_| decision.is_allowed()) {
-        entry.decided(&decision);
+        entry.record_decision(&decision);
         entry.annotate("kontiki.io/view", SUBRESOURCE);
     }
     Ok(decision.is_allowed())
@@ -119,7 +119,8 @@ fn start_watch(
         .map(|text| read::parse_integer(text))
         .transpose()?
         .unwrap_or_default();
-    let max_timeout = server.options.settings.watch_life.mul_f64(rand::random_range(1.0..2.0));
+    let max_timeout =
+        server.options.settings.min_watch_timeout.mul_f64(rand::random_range(1.0..2.0));
     let timeout = if seconds > 0 {
         Duration::from_secs(seconds.unsigned_abs()).min(max_timeout)
     } else {
@@ -144,7 +145,7 @@ fn start_watch(
     let watch = Watch::new(sources, node, view);
     let outbox = Outbox::default();
     let shutdown = server.shutdown.clone();
-    let mut leader_lost = server.storage.cut_off.clone();
+    let mut leader_lost = server.storage.leader_lost.clone();
     let body = outbox.clone().into_body(async move {
         let _slot = slot;
         tokio::select! {

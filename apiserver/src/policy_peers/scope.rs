@@ -86,7 +86,7 @@ impl Scope {
             local_pods.iter().map(|pod| pod.namespace().to_owned()).collect();
         for namespace in &local_namespaces {
             for policy in
-                objects.policies.under(&keys::collection(objects.policy_resource, namespace))
+                objects.policies.with_prefix(&keys::collection(objects.policy_resource, namespace))
             {
                 let policy = policy.encoded.value_without_owners();
                 let selector = LabelSelector::from_value(&policy["spec"]["podSelector"]);

@@ -35,7 +35,7 @@ pub struct Sources {
 
 impl Sources {
     pub fn new(storage: &Storage) -> Option<Self> {
-        let cache = |key: ResourceKey| storage.caches.of(registry::of(&key)?);
+        let cache = |key: ResourceKey| storage.caches.get(registry::find_by_key(&key)?);
         Some(Self {
             storage: storage.clone(),
             pods: cache(PODS)?,

@@ -80,4 +80,4 @@ where
 /// TLS connector that accepts any certificate, because the API server has no CA for user workloads.
 /// The address comes from API objects, and the request is already authorized.
 static UNVERIFIED_CONNECTOR: LazyLock<Result<TlsConnector, ConfigError>> =
-    LazyLock::new(|| tls::config(Trust::Anyone, None).map(TlsConnector::from));
+    LazyLock::new(|| tls::config(Trust::Insecure, None).map(TlsConnector::from));

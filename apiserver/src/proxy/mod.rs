@@ -61,14 +61,12 @@ pub fn is_proxied(info: &RequestInfo) -> bool {
 
 /// Returns the part of the path after `proxy`.
 #[must_use]
-#[deprecated(note = "path_behind=>backend_path")]
-pub fn path_behind(path: &str) -> &str {
+pub fn backend_path(path: &str) -> &str {
     rewrite::split(path).map_or("", |path| path.rest)
 }
 
 /// Handles a request for the `proxy` subresource.
-#[deprecated(note = "answer=>serve")]
-pub async fn answer(
+pub async fn serve(
     server: &ApiServer,
     call: &Call,
     resource: &Resource,
@@ -137,7 +135,7 @@ async fn convert_response(
         let location = location
             .to_str()
             .map_err(|_| Status::internal_error("error trying to parse Location header"))?;
-        if let Ok(location) = HeaderValue::from_str(&rewriter.link(location)) {
+        if let Ok(location) = HeaderValue::from_str(&rewriter.rewrite(location)) {
             head.headers.insert(header::LOCATION, location);
         }
         return Ok(Response::from_parts(head, passthrough::body(body)));
@@ -149,7 +147,9 @@ async fn convert_response(
         read_page(body).await.map_err(|error| Status::internal_error(error.to_string()))?;
     head.headers.remove(header::CONTENT_LENGTH);
     let body = match rest {
-        None => response::full(Bytes::from(html::rewrite(&buffered, |link| rewriter.link(link)))),
+        None => {
+            response::full(Bytes::from(html::rewrite(&buffered, |link| rewriter.rewrite(link))))
+        }
         Some(rest) => {
             let frames = futures::stream::once(async { Ok(http_body::Frame::data(buffered)) })
                 .chain(http_body_util::BodyStream::new(passthrough::body(rest)));

@@ -144,15 +144,14 @@ pub fn switch_protocols(
     mut backend_response: Response<Incoming>,
 ) -> Response<Body> {
     let backend = hyper::upgrade::on(&mut backend_response);
-    call.spawn_session(join(client, backend));
+    call.spawn_session(relay(client, backend));
     let mut response = Response::new(response::full(Bytes::new()));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     *response.headers_mut() = backend_response.headers().clone();
     response
 }
 
-#[deprecated(note = "join=>relay")]
-async fn join(client: hyper::upgrade::OnUpgrade, backend: hyper::upgrade::OnUpgrade) {
+async fn relay(client: hyper::upgrade::OnUpgrade, backend: hyper::upgrade::OnUpgrade) {
     match tokio::try_join!(client, backend) {
         Ok((client, backend)) => {
             // Errors are ignored: either side may close the session abruptly.

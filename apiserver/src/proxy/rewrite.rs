@@ -75,8 +75,7 @@ impl LinkRewriter {
     /// Rewrites a link to go through the proxy. Relative links and links to other hosts are
     /// unchanged. A link to the API server keeps its host; a link to the backend becomes an
     /// absolute path.
-    #[deprecated(note = "link=>rewrite")]
-    pub fn link(&self, link: &str) -> String {
+    pub fn rewrite(&self, link: &str) -> String {
         if link.starts_with('/') && !link.starts_with("//") {
             return self.add_prefix(link);
         }
@@ -152,7 +151,7 @@ mod tests {
             ("#top", "#top".to_owned()),
             ("mailto:a@b", "mailto:a@b".to_owned()),
         ] {
-            assert_eq!(page().link(link), expected, "{link}");
+            assert_eq!(page().rewrite(link), expected, "{link}");
         }
     }
 }

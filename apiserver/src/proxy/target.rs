@@ -42,7 +42,7 @@ async fn fetch(
     namespace: &str,
     name: &str,
 ) -> Result<Value, Status> {
-    let resource = registry::of(key).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(key).ok_or_else(Status::no_such_path)?;
     Ok(server.storage.get(resource, namespace, name).await?.encoded.value())
 }
 
@@ -104,7 +104,7 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
         split(id).ok_or_else(|| Status::bad_request(format!("invalid service request {id:?}")))?;
     let service = fetch(server, &SERVICES, namespace, name).await?;
     let port = port_name(&service, name, port)?;
-    let resource = registry::of(&ENDPOINT_SLICES).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(&ENDPOINT_SLICES).ok_or_else(Status::no_such_path)?;
     let requirement =
         Requirement::In("kubernetes.io/service-name".to_owned(), vec![name.to_owned()]);
     let options = ListOptions {
@@ -115,7 +115,7 @@ pub async fn service(server: &ApiServer, namespace: &str, id: &str) -> Result<Ta
     let page = server.storage.list(resource, &options).await?;
     let slices: Vec<Value> = page.objects.iter().map(|object| object.encoded.value()).collect();
     let mut candidates = endpoints(&slices, namespace, &port);
-    let pods = registry::of(&PODS).ok_or_else(Status::no_such_path)?;
+    let pods = registry::find_by_key(&PODS).ok_or_else(Status::no_such_path)?;
     // An EndpointSlice can contain any address, so only accept one that belongs to the referenced
     // pod.
     let belongs_to_pod = |endpoint: &Endpoint<'_>| {
@@ -195,7 +195,7 @@ pub async fn node(server: &ApiServer, id: &str) -> Result<Target, Status> {
     let (scheme, name, port) =
         split(id).ok_or_else(|| Status::bad_request(format!("invalid node request {id:?}")))?;
     let node = fetch(server, &NODES, "", name).await?;
-    kubelet_target(kubelet_ip(&node, &server.options.settings.kubelet_addresses), scheme, port)
+    kubelet_target(kubelet_ip(&node, &server.options.settings.kubelet_address_types), scheme, port)
 }
 
 /// Returns the kubelet's IP and port, using the first address type in `types` that has an allowed

@@ -121,7 +121,8 @@ async fn scrape_all(
     address_types: &[String],
     last_readings: &mut HashMap<String, (Instant, Reading)>,
 ) -> BTreeMap<String, NodeUsage> {
-    let Some(cache) = registry::of(&NODES).and_then(|nodes| storage.caches.of(nodes)) else {
+    let Some(cache) = registry::find_by_key(&NODES).and_then(|nodes| storage.caches.get(nodes))
+    else {
         return BTreeMap::new();
     };
     let nodes = cache.snapshot();

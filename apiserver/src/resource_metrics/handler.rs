@@ -26,8 +26,7 @@ use crate::{
 };
 
 /// Handles a request for `metrics.k8s.io`.
-#[deprecated(note = "answer=>handle")]
-pub async fn answer(
+pub async fn handle(
     server: &ApiServer,
     call: &Call,
     _: &Extension,
@@ -50,7 +49,7 @@ pub async fn answer(
         return Err(Status::no_such_path());
     }
     let key = if kind == api::NODES { resources::NODES } else { resources::PODS };
-    let resource = registry::of(&key).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(&key).ok_or_else(Status::no_such_path)?;
     let accepted = negotiate::accept(&call.headers, resource)?;
     let include = encode::include_object(info)?;
     let value = match info.verb.as_str() {

@@ -15,4 +15,4 @@ mod readings;
 
 pub use api::extension;
 pub use collect::Collector;
-pub use handler::answer;
+pub use handler::handle;

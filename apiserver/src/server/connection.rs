@@ -74,7 +74,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 25 << 20;
 const INVALID_IDENTITY_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Replaces the identity of a client whose certificate expired or was revoked, or whose CA was
 /// removed, after the handshake.
-static UNTRUSTED: Peer = Peer { user: None, is_front_proxy: false, is_untrusted: true, ends: None };
+static UNTRUSTED: Peer =
+    Peer { user: None, is_front_proxy: false, is_untrusted: true, expires_at: None };
 
 /// The handlers that serve a connection.
 #[derive(Clone)]
@@ -206,7 +207,7 @@ impl Session {
         }
         let is_head = request.method() == Method::HEAD;
         let id = audit::ensure_audit_id(request.headers_mut());
-        let origin = settings.origins.allowed_origin(request.headers());
+        let origin = settings.cors_origins.allowed_origin(request.headers());
         // CORS preflight requests carry no credentials.
         let is_preflight = origin.is_some() && request.method() == Method::OPTIONS;
         let mut response = if is_preflight {
@@ -238,7 +239,7 @@ impl Session {
         } else {
             &self.client
         };
-        if self.client.has_ended(now) {
+        if self.client.has_expired(now) {
             // Force a reconnect, so that the client can present a renewed certificate.
             self.graceful_shutdown.cancel();
         }
@@ -250,19 +251,20 @@ impl Session {
         let reject = |status: &Status| {
             if is_grpc { grpc::error_response(status) } else { response::status(status) }
         };
-        let Authenticated { user, warning, notes: annotations, credential } = match authenticated {
-            Ok(authenticated) => authenticated,
-            Err(status) => {
-                let info = RequestInfo::parse(request.method(), request.uri());
-                server.record_unauthenticated(
-                    &info,
-                    request.headers(),
-                    self.address.map(|address| address.ip()),
-                    &status,
-                );
-                return reject(&status);
-            }
-        };
+        let Authenticated { user, warning, audit_annotations: annotations, credential } =
+            match authenticated {
+                Ok(authenticated) => authenticated,
+                Err(status) => {
+                    let info = RequestInfo::parse(request.method(), request.uri());
+                    server.record_unauthenticated(
+                        &info,
+                        request.headers(),
+                        self.address.map(|address| address.ip()),
+                        &status,
+                    );
+                    return reject(&status);
+                }
+            };
         grpc::attach_credentials(&mut request, client);
         let info = (!is_grpc || self.server.component.is_some())
             .then(|| RequestInfo::parse(request.method(), request.uri()));
@@ -326,7 +328,7 @@ impl Session {
 
 /// How a REST response ends with its token; `None` if the request has a deadline.
 fn stream_ending(server: &ApiServer, info: &RequestInfo) -> Option<Ending> {
-    if info.is_session() || server.passes_on(info) {
+    if info.is_session() || server.is_proxied(info) {
         Some(Ending::Abort)
     } else {
         (info.verb == "watch").then_some(Ending::Watch)

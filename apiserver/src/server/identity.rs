@@ -24,13 +24,13 @@ pub(super) struct TlsSource {
 
 impl TlsSource {
     pub(super) fn new(files: Arc<ReloadingTls>) -> Self {
-        Self { current: watch::Sender::new(files.now()), files }
+        Self { current: watch::Sender::new(files.current()), files }
     }
 
     /// Reloads the CA files if they have changed.
     pub(super) fn refresh(&self) {
         self.current.send_if_modified(|current| {
-            let previous = std::mem::replace(current, self.files.now());
+            let previous = std::mem::replace(current, self.files.current());
             !Arc::ptr_eq(&previous.config, &current.config)
         });
     }
@@ -83,7 +83,7 @@ impl ClientIdentity {
     /// an untrusted one.
     pub(super) fn verify(&mut self) -> Peer {
         self.revocation_cutoff = self.earliest_not_before();
-        let clients = self.tls.borrow().clients.clone();
+        let clients = self.tls.borrow().client_verifier.clone();
         match self.subject.as_ref().map(|subject| subject.not_before).zip(self.revocation_cutoff) {
             Some((not_before, earliest)) if not_before < earliest => Peer {
                 user: None,
@@ -107,7 +107,7 @@ impl ClientIdentity {
     /// that identifies `peer` expires.
     pub(super) async fn changed(mut self, peer: Peer) {
         // A certificate that identifies nobody opened no stream: the requests beside it use tokens.
-        let expiry = peer.ends.filter(|_| peer.user.is_some() || peer.is_front_proxy);
+        let expiry = peer.expires_at.filter(|_| peer.user.is_some() || peer.is_front_proxy);
         while !self.chain.is_empty() {
             let has_new_cas = tokio::select! {
                 Ok(()) = self.tls.changed() => true,
@@ -140,7 +140,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        auth::certificate::{Serving, server_config},
+        auth::certificate::{ServingOptions, server_config},
         testing::extension::TestCa,
     };
 
@@ -149,7 +149,7 @@ mod tests {
         server_config(
             Some(pem.as_bytes()),
             None,
-            &Serving { resolver, only_tls13: false, cipher_suites: Vec::new() },
+            &ServingOptions { resolver, only_tls13: false, cipher_suites: Vec::new() },
         )
         .unwrap()
     }
@@ -168,7 +168,7 @@ mod tests {
                 tls.subscribe(),
                 revocations.subscribe(),
             );
-            let peer = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..identity.verify() };
+            let peer = Peer { expires_at: Some(Timestamp::UNIX_EPOCH), ..identity.verify() };
             assert_eq!(identity.changed(peer).now_or_never().is_some(), ends);
         }
     }

@@ -24,13 +24,13 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
                 options["container"] = json!(info.parameter("container"));
             }
             if kind == "PodExecOptions" {
-                let command: Vec<&str> = info.every("command").collect();
+                let command: Vec<&str> = info.parameter_values("command").collect();
                 options["command"] = if command.is_empty() { Value::Null } else { json!(command) };
             }
         }
         "PodPortForwardOptions" => {
             let ports = info
-                .every("ports")
+                .parameter_values("ports")
                 .flat_map(|ports| ports.split(','))
                 .map(parse_port)
                 .collect::<Result<Vec<_>, _>>()?;
@@ -39,7 +39,7 @@ pub fn options(kind: &str, info: &RequestInfo) -> Result<Value, Status> {
             }
         }
         _ => {
-            let path = percent_decode_str(proxy::path_behind(&info.path)).decode_utf8_lossy();
+            let path = percent_decode_str(proxy::backend_path(&info.path)).decode_utf8_lossy();
             if !path.is_empty() {
                 // The backend may collapse leading slashes, so admission must get the collapsed
                 // path.

@@ -47,7 +47,7 @@ fn concrete_error(error: Box<dyn std::error::Error + Send + Sync + '_>) -> std::
 #[async_trait]
 impl NamespaceCreator for ApiServer {
     async fn create_namespace(&self, name: &str) -> Result<(), Status> {
-        let resource = registry::of(&NAMESPACES).ok_or_else(Status::no_such_path)?;
+        let resource = registry::find_by_key(&NAMESPACES).ok_or_else(Status::no_such_path)?;
         let namespace = json!({ "metadata": { "name": name } });
         let call = Call::internal(Method::POST, Uri::from_static("/api/v1/namespaces"), &namespace);
         write::create(self, &call, resource).await.map(drop)

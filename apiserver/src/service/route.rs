@@ -63,7 +63,7 @@ impl ApiServer {
         }
         call.warnings.write(response.headers_mut());
         // Proxied responses are forwarded unchanged.
-        if self.passes_on(&call.info) {
+        if self.is_proxied(&call.info) {
             return response;
         }
         let response = if pretty::is_requested(&call.info, &call.headers) {
@@ -82,7 +82,11 @@ impl ApiServer {
         annotations: EarlyAnnotations,
     ) -> (Response<Body>, Option<flowcontrol::Classification>) {
         let started_at = std::time::Instant::now();
-        let series = self.request_metrics.of(&call.info, &call.headers, self.serves(&call.info));
+        let series = self.request_metrics.series(
+            &call.info,
+            &call.headers,
+            self.is_known_resource(&call.info),
+        );
         call.audit_entry = self.open_audit_entry(call);
         if let Some(entry) = &call.audit_entry {
             annotations.0.into_iter().for_each(|(key, value)| entry.annotate(key, value));
@@ -93,14 +97,14 @@ impl ApiServer {
             .await
             .unwrap_or_else(|_| {
                 self.request_metrics.count_panic();
-                call.audit_entry.iter().for_each(|entry| entry.panicked());
+                call.audit_entry.iter().for_each(|entry| entry.mark_panicked());
                 Err(Status::internal_error(
                     "this request caused apiserver to panic. Look in the logs for details",
                 ))
             });
         let response = result.unwrap_or_else(|status| error_response(call, &status));
         let bytes = http_body::Body::size_hint(response.body()).exact();
-        self.request_metrics.count(&series, response.status(), started_at.elapsed(), bytes);
+        self.request_metrics.observe(&series, response.status(), started_at.elapsed(), bytes);
         match call.audit_entry.clone() {
             Some(entry) => (audit::record_response(entry, call, response).await, class),
             None => (response, class),
@@ -113,7 +117,7 @@ impl ApiServer {
         call: &mut Call,
         class: &mut Option<flowcontrol::Classification>,
     ) -> Result<Response<Body>, Status> {
-        if let Some(impersonation) = Impersonation::of(&call.headers)? {
+        if let Some(impersonation) = Impersonation::from_headers(&call.headers)? {
             self.impersonate(call, &impersonation).await?;
         }
         let class = class.insert(self.flow_control.classify(&call.user, &call.info));
@@ -134,7 +138,7 @@ impl ApiServer {
         let _in_flight = self.request_metrics.in_flight(&call.info);
         // A watch has no timeout and holds its flow control seat until the response starts. A
         // proxied watch releases the seat immediately.
-        let permit = (call.info.verb != "watch" || !self.passes_on(&call.info)).then_some(permit);
+        let permit = (call.info.verb != "watch" || !self.is_proxied(&call.info)).then_some(permit);
         let result = if call.info.verb == "watch" {
             self.authorize_and_route(call).await
         } else {
@@ -159,7 +163,11 @@ impl ApiServer {
 
     /// Counts a request that flow control or a timeout terminated, and returns `status`.
     fn record_termination(&self, call: &Call, status: Status) -> Status {
-        let series = self.request_metrics.of(&call.info, &call.headers, self.serves(&call.info));
+        let series = self.request_metrics.series(
+            &call.info,
+            &call.headers,
+            self.is_known_resource(&call.info),
+        );
         self.request_metrics.count_termination(&series, status.code);
         status
     }
@@ -169,7 +177,7 @@ impl ApiServer {
     /// body of a read request is ignored; otherwise a read-only or anonymous client could hold a
     /// flow control seat by sending it slowly.
     pub(super) async fn read_body(&self, call: &mut Call) -> Result<(), Status> {
-        if !self.passes_on(&call.info)
+        if !self.is_proxied(&call.info)
             && let Some(incoming) = call.unread_body.get_mut().take()
             && !call.info.method.is_safe()
         {
@@ -197,14 +205,14 @@ impl ApiServer {
         self.authorize_call(call).await?;
         self.read_body(call).await?;
         if let Some(extension) = self.aggregator.table().find_by_path(&call.info.path) {
-            return Box::pin(aggregation::forward::answer(self, call, extension)).await;
+            return Box::pin(aggregation::forward::serve(self, call, extension)).await;
         }
         if !call.info.is_resource {
             return Box::pin(non_resource::handle(self, call)).await;
         }
         let info = &call.info;
         let resource = self.find(&info.group, &info.version, &info.resource).await?;
-        if let Some(warning) = resource.deprecation() {
+        if let Some(warning) = resource.deprecation_warning() {
             call.warnings.add(warning);
             call.audit_entry.iter().for_each(|entry| entry.annotate("k8s.io/deprecated", "true"));
         }
@@ -324,7 +332,7 @@ impl ApiServer {
         };
         if subresource.name == "proxy" {
             self.admit_connect(call, resource, subresource.kind).await?;
-            return proxy::answer(self, call, resource).await;
+            return proxy::serve(self, call, resource).await;
         }
         if !subresource.verbs.contains(&info.verb.as_str()) {
             let unsupported = Status::method_not_supported(key.group, key.plural, &info.verb);
@@ -341,18 +349,18 @@ impl ApiServer {
                 write::check_namespace(&mut request, resource, &info.namespace)?;
                 token_request::set_defaults(&mut request);
                 let admission_request =
-                    admission::Request::of(call, resource, Operation::Create, &info.name)?;
+                    admission::Request::from_call(call, resource, Operation::Create, &info.name)?;
                 self.admission.mutate(&admission_request, &mut request, &Value::Null).await?;
                 // Default the audiences only after mutating admission, which must be able to detect
                 // that a node requested none.
-                token_request::complete(&self.authenticator, &info.name, &mut request);
+                token_request::set_server_defaults(&self.authenticator, &info.name, &mut request);
                 self.admission.validate(&admission_request, &request, &Value::Null).await?;
-                call.warnings.extend(token_request::shorten(
+                call.warnings.extend(token_request::cap_expiration(
                     &mut request,
-                    self.options.settings.token_life_max,
+                    self.options.settings.token_lifetime_max,
                 ));
                 let now = Timestamp::now();
-                let issued = token_request::answer(
+                let issued = token_request::issue(
                     &self.authenticator,
                     &info.namespace,
                     &info.name,
@@ -362,7 +370,10 @@ impl ApiServer {
                 .await?;
                 let token_request::IssuedToken { response, credential_id } = issued;
                 call.audit_entry.iter().for_each(|entry| {
-                    entry.annotate(token_request::ISSUED, credential_id.as_str())
+                    entry.annotate(
+                        token_request::ISSUED_CREDENTIAL_ANNOTATION,
+                        credential_id.as_str(),
+                    )
                 });
                 let accepted = negotiate::accept_without_tables(&call.headers)?;
                 encode::value_response(http::StatusCode::CREATED, &response, &accepted)
@@ -371,7 +382,7 @@ impl ApiServer {
             ("exec" | "attach", _) if resource.key == PODS => {
                 let options = self.admit_connect(call, resource, subresource.kind).await?;
                 self.authorize_connect(call).await?;
-                crate::kubelet::session(self, call, subresource.name, &options).await
+                crate::kubelet::exec_or_attach(self, call, subresource.name, &options).await
             }
             ("portforward", _) if resource.key == PODS => {
                 let options = self.admit_connect(call, resource, subresource.kind).await?;
@@ -413,7 +424,7 @@ impl ApiServer {
         name: &str,
         object: &mut Value,
     ) -> Result<(), Status> {
-        let request = admission::Request::of(call, resource, operation, name)?;
+        let request = admission::Request::from_call(call, resource, operation, name)?;
         self.admission.admit(&request, object, &Value::Null).await
     }
 
@@ -433,7 +444,7 @@ impl ApiServer {
         let name = meta::name(&review).to_owned();
         self.admit(call, resource, Operation::Create, &name, &mut review).await?;
         let response = if key.group == "authentication.k8s.io" {
-            crate::auth::reviews::answer(
+            crate::auth::reviews::evaluate(
                 &self.authenticator,
                 key,
                 &call.user,

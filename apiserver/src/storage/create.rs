@@ -151,7 +151,7 @@ impl Storage {
         uid: &str,
         base_revision: i64,
     ) -> Option<Option<i64>> {
-        if *self.cut_off.borrow() {
+        if *self.leader_lost.borrow() {
             return None;
         }
         let search = async {

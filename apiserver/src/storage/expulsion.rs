@@ -23,7 +23,7 @@ use super::{
 const REVOCATION: &str = "revocation";
 
 fn secrets() -> Result<&'static Resource, Status> {
-    registry::of(&SECRETS).ok_or_else(Status::no_such_path)
+    registry::find_by_key(&SECRETS).ok_or_else(Status::no_such_path)
 }
 
 impl Storage {

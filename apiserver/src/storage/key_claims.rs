@@ -166,7 +166,7 @@ mod tests {
     async fn claim_fails_if_a_key_was_created_after_the_range_read() {
         let handle = testing::server().await;
         let storage = &handle.server().storage;
-        let resource = registry::of(&CONFIG_MAPS).unwrap();
+        let resource = registry::find_by_key(&CONFIG_MAPS).unwrap();
         let create = async |name: &str, revision: i64| {
             let object = json!({
                 "kind": "ConfigMap",

@@ -24,16 +24,15 @@ const DEFAULT_PREFIX: &str = "/registry";
 
 /// The key prefix in the store, with a leading slash and no trailing slash.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated(note = "Root=>KeyPrefix")]
-pub struct Root(Arc<str>);
+pub struct KeyPrefix(Arc<str>);
 
-impl Default for Root {
+impl Default for KeyPrefix {
     fn default() -> Self {
         Self(DEFAULT_PREFIX.into())
     }
 }
 
-impl Root {
+impl KeyPrefix {
     /// Normalizes `prefix` as kube-apiserver does: leading and trailing slashes are ignored.
     #[must_use]
     pub fn new(prefix: &str) -> Self {
@@ -49,8 +48,7 @@ impl Root {
 
     /// Wraps `store` so that this prefix appears as `/registry`.
     #[must_use]
-    #[deprecated(note = "within=>wrap")]
-    pub fn within(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
+    pub fn wrap(&self, store: Arc<dyn Kv>) -> Arc<dyn Kv> {
         if *self.0 == *DEFAULT_PREFIX {
             store
         } else {
@@ -128,7 +126,7 @@ impl Root {
 }
 
 struct PrefixedKv {
-    prefix: Root,
+    prefix: KeyPrefix,
     store: Arc<dyn Kv>,
 }
 
@@ -268,7 +266,7 @@ mod tests {
         let store = testing::options().kv;
         let mut servers = Vec::new();
         for prefix in ["/registry", "/registry/a/", "b", "/bb"] {
-            let kv = Root::new(prefix).within(Arc::clone(&store));
+            let kv = KeyPrefix::new(prefix).wrap(Arc::clone(&store));
             servers
                 .push((prefix, testing::server_with(Options { kv, ..testing::options() }).await));
         }

@@ -46,7 +46,9 @@ mod tests {
 
     #[test]
     fn key_layout_matches_kube_apiserver() {
-        let key = |key: &ResourceKey, namespace| object(registry::of(key).unwrap(), namespace, "x");
+        let key = |key: &ResourceKey, namespace| {
+            object(registry::find_by_key(key).unwrap(), namespace, "x")
+        };
         assert_eq!(key(&PODS, "default"), "/registry/pods/default/x");
         assert_eq!(key(&NODES, ""), "/registry/minions/x");
         assert_eq!(key(&EVENTS_V1, "a"), key(&EVENTS, "a"));

@@ -27,7 +27,7 @@ use tokio::sync::watch;
 
 use crate::{
     cache::Caches,
-    encryption::{Encryption, Opened},
+    encryption::{Decrypted, Encryption},
     outbound::{Connections, loopback::Loopback},
 };
 
@@ -50,8 +50,7 @@ pub struct Storage {
     pub event_leases: Arc<EventLeases>,
     /// Whether this member has had no leader for too long. Its data may be stale and must not be
     /// served as current.
-    #[deprecated(note = "cut_off=>leader_lost")]
-    pub cut_off: watch::Receiver<bool>,
+    pub leader_lost: watch::Receiver<bool>,
     /// Connections to conversion and admission webhooks.
     pub connections: Arc<Connections>,
     /// Transport for webhooks that are reached through this server itself.
@@ -62,14 +61,14 @@ impl Storage {
     /// Encrypts a value for storage under `key`, if encryption is configured.
     fn encrypt(&self, resource: &Resource, key: &str, value: Bytes) -> Result<Bytes, Status> {
         self.encryption
-            .seal(resource, key, value)
+            .encrypt(resource, key, value)
             .map_err(|error| Status::internal_error(error.to_string()))
     }
 
     /// Decrypts a value read from `key`, if it is encrypted.
-    fn decrypt(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Opened, Status> {
+    fn decrypt(&self, resource: &Resource, key: &str, stored: &Bytes) -> Result<Decrypted, Status> {
         self.encryption
-            .open(resource, key, stored)
+            .decrypt(resource, key, stored)
             .map_err(|error| Status::internal_error(error.to_string()))
     }
 }

@@ -82,7 +82,7 @@ impl Storage {
     fn cache(&self, resource: &Resource) -> Result<Arc<ResourceCache>, Status> {
         let missing =
             || Status::internal_error(format!("resource {} is not stored", resource.key.plural));
-        self.caches.of(resource).ok_or_else(missing)
+        self.caches.get(resource).ok_or_else(missing)
     }
 
     /// Waits for the initial cache sync. Until then, neither objects nor the policies that
@@ -114,7 +114,7 @@ impl Storage {
         let unreachable = || {
             retryable(Status::service_unavailable("the store has no leader or is not responding"))
         };
-        let mut leader_lost = self.cut_off.clone();
+        let mut leader_lost = self.leader_lost.clone();
         let revision = tokio::select! {
             result = tokio::time::timeout(CATCH_UP_TIMEOUT, self.kv.read_index()) => {
                 result.map_err(|_| unreachable())?.map_err(|error| retryable(store_failure(&error)))?
@@ -180,7 +180,7 @@ impl Storage {
         resource: &'static Resource,
         options: &ListOptions,
     ) -> Result<Page, Status> {
-        if resource.strategy.custom().is_some() && options.fields.looks_inside() {
+        if resource.strategy.custom().is_some() && options.fields.needs_object_fields() {
             return self.list_converted(resource, options).await;
         }
         let mut page = self.list_stored(resource, options).await?;
@@ -275,7 +275,7 @@ impl Storage {
             revision,
             ..Page::default()
         };
-        let (Some(_), Some(cache)) = (selected.peek(), self.caches.of(resource)) else {
+        let (Some(_), Some(cache)) = (selected.peek(), self.caches.get(resource)) else {
             return page;
         };
         let remaining_range =
@@ -335,7 +335,7 @@ impl Storage {
             let read_count = i64::try_from(response.kvs.len()).unwrap_or(i64::MAX);
             for key_value in &response.kvs {
                 let key = String::from_utf8_lossy(&key_value.key);
-                self.encryption.unlock(&key_value.value).await;
+                self.encryption.load_seed(&key_value.value).await;
                 let decoded = decode_object(
                     &self.encryption,
                     resource.stored(),

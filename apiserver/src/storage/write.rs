@@ -8,7 +8,7 @@ use std::{borrow::Cow, sync::OnceLock, time::Duration};
 
 use bytes::Bytes;
 use kontiki_api::{
-    object::{Encoded, readable_bytes, stored_bytes},
+    object::{Encoded, checked_stored_bytes, stored_bytes},
     registry::Resource,
     resources::{EVENTS, NODES},
     status::Status,
@@ -96,12 +96,12 @@ impl Storage {
     ) -> Result<(Bytes, Bytes), Status> {
         match self.to_stored(resource, &object).await? {
             Cow::Borrowed(_) => {
-                let bytes = readable_bytes(&object)?;
+                let bytes = checked_stored_bytes(&object)?;
                 Ok((bytes.clone(), bytes))
             }
             Cow::Owned(converted) => {
-                let stored = readable_bytes(&converted)?;
-                Ok((readable_bytes(&self.to_served(resource, converted).await?)?, stored))
+                let stored = checked_stored_bytes(&converted)?;
+                Ok((checked_stored_bytes(&self.to_served(resource, converted).await?)?, stored))
             }
         }
     }
@@ -114,7 +114,7 @@ impl Storage {
         name: &str,
     ) -> Result<Transaction<'a>, Status> {
         let key = keys::object(resource, namespace, name);
-        let cached = self.caches.of(resource).and_then(|cache| cache.get(&key));
+        let cached = self.caches.get(resource).and_then(|cache| cache.get(&key));
         // The cached object may be stale. A write based on a stale object fails its compare and is
         // recomputed from the response. An error based on the cached object must be confirmed by a
         // fresh read before it is returned.
@@ -141,7 +141,7 @@ impl Storage {
             current,
             served,
             decoded: OnceLock::new(),
-            is_fresh: is_fresh,
+            is_fresh,
             attempt: 0,
             quota,
         })
@@ -226,7 +226,7 @@ impl Storage {
                 Err(error) if error.is_indeterminate() => unknown_outcome(&error),
                 Err(error) => return Err(store_failure(&error)),
             };
-        if *self.cut_off.borrow() {
+        if *self.leader_lost.borrow() {
             return Err(unknown_outcome_error);
         }
         match timed(operation, resource, self.txn(request, quota)).await {
@@ -256,7 +256,7 @@ impl Storage {
         key: &str,
         key_value: &mvccpb::KeyValue,
     ) -> Result<StoredObject, Status> {
-        self.encryption.unlock(&key_value.value).await;
+        self.encryption.load_seed(&key_value.value).await;
         let decrypted = self.decrypt(resource, key, &key_value.value)?;
         Ok(StoredObject {
             object: encode(&decrypted.value, key_value.mod_revision)?,

@@ -31,16 +31,26 @@ impl Invocation {
     }
 
     /// Records that a mutating webhook was called, and whether it changed the object.
-    #[deprecated(note = "mutated=>record_mutation")]
-    pub fn mutated(self, request: &Request<'_>, configuration: &str, webhook: &str, mutated: bool) {
+    pub fn record_mutation(
+        self,
+        request: &Request<'_>,
+        configuration: &str,
+        webhook: &str,
+        mutated: bool,
+    ) {
         let value =
             json!({ "configuration": configuration, "webhook": webhook, "mutated": mutated });
         request.annotate(self.key(""), value.to_string());
     }
 
     /// Records the JSON patch that the webhook returned.
-    #[deprecated(note = "patched=>record_patch")]
-    pub fn patched(self, request: &Request<'_>, configuration: &str, webhook: &str, patch: &[u8]) {
+    pub fn record_patch(
+        self,
+        request: &Request<'_>,
+        configuration: &str,
+        webhook: &str,
+        patch: &[u8],
+    ) {
         let key =
             format!("patch.webhook.admission.k8s.io/round_{}_index_{}", self.round, self.index);
         request.annotate_contents(key, || {

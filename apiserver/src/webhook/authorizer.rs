@@ -12,7 +12,7 @@ use kontiki_api::{
     selector::{FieldSelector, LabelSelector},
     status::Status,
 };
-use kontiki_cel::{EvalError, Host, Value as CelValue};
+use kontiki_cel::{EvalError, HostValue, Value as CelValue};
 use parking_lot::Mutex;
 
 use crate::{
@@ -32,8 +32,7 @@ pub struct CelAuthorizer {
 
 #[derive(Default)]
 struct Decisions {
-    #[deprecated(note = "known=>cached")]
-    known: Vec<(AccessRequest, Decision)>,
+    cached: Vec<(AccessRequest, Decision)>,
     /// The pending check that aborted the evaluation.
     pending: Option<AccessRequest>,
 }
@@ -44,8 +43,7 @@ type AccessRequest = (UserInfo, Attributes);
 impl CelAuthorizer {
     /// Creates an authorizer with no cached decisions.
     #[must_use]
-    #[deprecated(note = "of=>new")]
-    pub fn of(context: &Context) -> Arc<Self> {
+    pub fn new(context: &Context) -> Arc<Self> {
         let chain = context.access.chain.has_webhook().then(|| Arc::clone(&context.access.chain));
         Arc::new(Self {
             authorizer: Arc::clone(&context.access.authorizer),
@@ -65,7 +63,7 @@ impl CelAuthorizer {
                 Decision::Error(Failure { error: status.message, ..Failure::default() })
             };
             let decision = context.access.decide(&user, &attributes).await.unwrap_or_else(failed);
-            self.decisions.lock().known.push(((user, attributes), decision));
+            self.decisions.lock().cached.push(((user, attributes), decision));
         }
     }
 
@@ -79,7 +77,7 @@ impl CelAuthorizer {
             return Ok(self.authorizer.authorize(user, attributes));
         }
         let mut decisions = self.decisions.lock();
-        if let Some((_, cached)) = decisions.known.iter().find(|(cached, _)| *cached == request) {
+        if let Some((_, cached)) = decisions.cached.iter().find(|(cached, _)| *cached == request) {
             return Ok(cached.clone());
         }
         // Record only the first unresolved check, because its decision may short-circuit later
@@ -147,8 +145,8 @@ impl Check {
             group: request.resource.key.group.to_owned(),
             resource: request.resource.key.plural.to_owned(),
             subresource: request.subresource.to_owned(),
-            namespace: request.shown_namespace().to_owned(),
-            name: request.shown_name().to_owned(),
+            namespace: request.review_namespace().to_owned(),
+            name: request.review_name().to_owned(),
             step: Step::Resource,
             ..self
         }
@@ -171,13 +169,13 @@ impl Check {
                 ..Attributes::default()
             }
         };
-        Ok(CelValue::Host(Arc::new(DecisionValue(
+        Ok(CelValue::HostValue(Arc::new(DecisionValue(
             self.cel_authorizer.decide((self.user.clone(), attributes))?,
         ))))
     }
 }
 
-impl Host for Check {
+impl HostValue for Check {
     fn type_name(&self) -> &'static str {
         match self.step {
             Step::Authorizer => "kubernetes.authorization.Authorizer",
@@ -188,7 +186,7 @@ impl Host for Check {
     }
 
     fn call(&self, function: &str, arguments: &[CelValue]) -> Result<CelValue, EvalError> {
-        let strings: Vec<&str> = arguments.iter().filter_map(CelValue::as_text).collect();
+        let strings: Vec<&str> = arguments.iter().filter_map(CelValue::as_str).collect();
         if strings.len() != arguments.len() {
             return Err(EvalError::no_such_overload());
         }
@@ -240,14 +238,14 @@ impl Host for Check {
             (Step::Path | Step::Resource, "check", [verb]) => return self.decide(verb),
             _ => return Err(EvalError::no_such_overload()),
         }
-        Ok(CelValue::Host(Arc::new(next)))
+        Ok(CelValue::HostValue(Arc::new(next)))
     }
 }
 
 #[derive(Debug)]
 struct DecisionValue(Decision);
 
-impl Host for DecisionValue {
+impl HostValue for DecisionValue {
     fn type_name(&self) -> &'static str {
         "kubernetes.authorization.Decision"
     }
@@ -255,14 +253,14 @@ impl Host for DecisionValue {
     fn call(&self, function: &str, arguments: &[CelValue]) -> Result<CelValue, EvalError> {
         match (function, arguments) {
             ("allowed", []) => Ok(CelValue::Bool(self.0.is_allowed())),
-            ("reason", []) => Ok(CelValue::text(match &self.0 {
+            ("reason", []) => Ok(CelValue::string(match &self.0 {
                 Decision::Allow(reason) | Decision::NoOpinion(reason) | Decision::Deny(reason) => {
                     reason
                 }
                 Decision::Error(failure) => &failure.reason,
             })),
             ("errored", []) => Ok(CelValue::Bool(matches!(self.0, Decision::Error(_)))),
-            ("error", []) => Ok(CelValue::text(match &self.0 {
+            ("error", []) => Ok(CelValue::string(match &self.0 {
                 Decision::Error(failure) => &failure.error,
                 _ => "",
             })),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{anyhow, bail};
-use kontiki_api::{expressions::Constructed, registry::Resource};
+use kontiki_api::{expressions::MutationTypes, registry::Resource};
 use kontiki_cel::{
     Budget, Environment, Issues, Key, NoTypes, Program, Type, Value as CelValue, Variables,
     from_json,
@@ -41,12 +41,12 @@ pub fn compile(source: &str) -> Compiled {
     if let Some(cached) = programs.get(source) {
         return cached.clone();
     }
-    let mut environment = Environment::new(Arc::new(Constructed));
+    let mut environment = Environment::new(Arc::new(MutationTypes));
     for name in ["object", "oldObject", "request", "namespaceObject", "params", "variables"] {
-        environment = environment.with(name, Type::Dyn);
+        environment = environment.with_variable(name, Type::Dyn);
     }
     for name in ["authorizer", "authorizer.requestResource"] {
-        environment = environment.with(name, Type::Dyn);
+        environment = environment.with_variable(name, Type::Dyn);
     }
     // The expression was type-checked when it was stored. With `dyn` variables,
     // `[request.name, 'q']` fails as a mixed-type list, so fall back to parsing only.
@@ -92,8 +92,8 @@ pub fn variables(
         ("oldObject".to_owned(), dynamic(old)),
         ("request".to_owned(), dynamic(&admission_request)),
         ("namespaceObject".to_owned(), namespace.map_or(CelValue::Null, dynamic)),
-        ("authorizer".to_owned(), CelValue::Host(Arc::new(check))),
-        ("authorizer.requestResource".to_owned(), CelValue::Host(Arc::new(request_check))),
+        ("authorizer".to_owned(), CelValue::HostValue(Arc::new(check))),
+        ("authorizer.requestResource".to_owned(), CelValue::HostValue(Arc::new(request_check))),
     ])
 }
 
@@ -148,7 +148,7 @@ pub fn all_match(conditions: &Value, variables: &dyn Variables) -> anyhow::Resul
 /// Builds a CEL map with string keys, such as a policy's `params` or `variables`.
 #[must_use]
 pub fn map(entries: impl IntoIterator<Item = (String, CelValue)>) -> CelValue {
-    CelValue::map(entries.into_iter().map(|(name, value)| (Key::text(&name), value)).collect())
+    CelValue::map(entries.into_iter().map(|(name, value)| (Key::string(&name), value)).collect())
 }
 
 #[cfg(test)]
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn conditions_can_access_request_and_user() {
-        let pods = registry::of(&PODS).unwrap();
+        let pods = registry::find_by_key(&PODS).unwrap();
         let user = UserInfo::authenticated("ann", ["devs"]);
         let request = Request::new(&user, pods, Operation::Create, "default", "p");
         let object = json!({"metadata": {"name": "p", "labels": {"a": "1"}}});
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn authorizer_allows_node_to_list_pods_only_with_own_field_selector() {
-        let pods = registry::of(&PODS).unwrap();
+        let pods = registry::find_by_key(&PODS).unwrap();
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
         let request = Request::new(&node, pods, Operation::Create, "default", "p");
         let variables =

@@ -170,7 +170,7 @@ impl<'a> Dispatch<'a> {
         key: &ResourceKey,
         state: &'a State,
     ) -> Option<Self> {
-        let configurations = lookup::all_decoded(&context.storage, key);
+        let configurations = lookup::list_decoded(&context.storage, key);
         let State { prefilter, credentials } = state;
         if !prefilter.may_match(
             &configurations,
@@ -195,7 +195,7 @@ impl<'a> Dispatch<'a> {
             credentials,
             matcher,
             webhooks,
-            cel_authorizer: CelAuthorizer::of(context),
+            cel_authorizer: CelAuthorizer::new(context),
         })
     }
 
@@ -256,7 +256,7 @@ impl<'a> Dispatch<'a> {
             review::build_request(version, &uid, self.request, webhook.matched, object, old);
         let remaining = self
             .request
-            .until
+            .deadline
             .map(|until| until.saturating_duration_since(tokio::time::Instant::now()));
         let timeout = remaining.unwrap_or(Duration::MAX).min(webhook.timeout());
         let storage = &self.context.storage;
@@ -320,7 +320,7 @@ impl<'a> Dispatch<'a> {
     /// Fails once the request deadline has passed. Otherwise a client could bypass a fail-open
     /// webhook with a short timeout.
     fn check_deadline(&self) -> Result<(), Status> {
-        if self.request.until.is_some_and(|until| until <= tokio::time::Instant::now()) {
+        if self.request.deadline.is_some_and(|until| until <= tokio::time::Instant::now()) {
             return Err(Status::timeout("request did not complete within requested timeout", 0));
         }
         Ok(())
@@ -340,7 +340,7 @@ impl<'a> Dispatch<'a> {
         }
         let changed = self.call_and_patch(webhook, invocation, object, old).await;
         let mutated = changed.as_ref().is_ok_and(|changed| *changed);
-        invocation.mutated(self.request, webhook.configuration(), webhook.name(), mutated);
+        invocation.record_mutation(self.request, webhook.configuration(), webhook.name(), mutated);
         changed.map(Some)
     }
 
@@ -374,26 +374,33 @@ impl<'a> Dispatch<'a> {
         }
         let mut patched = match patch::json_patch(&original, &response.patch) {
             Ok(patched) => patched,
-            Err(JsonPatchError::Unreadable(detail)) => {
+            Err(JsonPatchError::Malformed(detail)) => {
                 let failure = Failure::CallFailed(anyhow!(
                     "received undecodable patch in webhook response: {detail}"
                 ));
                 return self.apply_failure_policy(webhook, invocation, failure).map(|()| false);
             }
-            Err(JsonPatchError::TooMuch(detail) | JsonPatchError::Unfit(detail)) => {
+            Err(
+                JsonPatchError::LimitExceeded(detail) | JsonPatchError::OperationFailed(detail),
+            ) => {
                 return Err(Status::internal_error(detail));
             }
         };
         preserve_type_meta(&mut patched, &original)?;
         let mut patched = convert_from_version(self.context, requested, matched, patched).await?;
-        if let Err(error) = managed::keep_readable(&mut patched, object) {
+        if let Err(error) = managed::restore_if_invalid(&mut patched, object) {
             self.request.warn(format!(
                 ".metadata.managedFields was in an invalid state after admission; this could be \
                  caused by an outdated mutating admission controller; please fix your requests: \
                  {error}"
             ));
         }
-        invocation.patched(self.request, webhook.configuration(), webhook.name(), &response.patch);
+        invocation.record_patch(
+            self.request,
+            webhook.configuration(),
+            webhook.name(),
+            &response.patch,
+        );
         let changed = patched != *object;
         *object = patched;
         Ok(changed)
@@ -456,7 +463,7 @@ impl Plugin for MutatingAdmissionWebhook {
         else {
             return Ok(());
         };
-        let mut hooks = request.hooks(self.name(), object);
+        let mut hooks = request.take_reinvocation_state(self.name(), object);
         for webhook in &dispatch.webhooks {
             let name = format!("{}/{}", webhook.configuration(), webhook.name());
             if !hooks.should_invoke(&name) {
@@ -469,13 +476,13 @@ impl Plugin for MutatingAdmissionWebhook {
                 continue;
             };
             if changed {
-                hooks.changed();
+                hooks.record_change();
             }
             if webhook.hook()["reinvocationPolicy"] == "IfNeeded" {
-                hooks.wait(name);
+                hooks.add_reinvocable(name);
             }
         }
-        request.keep_hooks(self.name(), hooks, object);
+        request.store_reinvocation_state(self.name(), hooks, object);
         Ok(())
     }
 }

@@ -45,7 +45,8 @@ impl<'a> Matcher<'a> {
         let matches = |rule: &Value, resource: &Resource| {
             let names = || rule["resourceNames"].as_array().filter(|names| !names.is_empty());
             rule_matches(rule, &resource.key, request.subresource, request.operation.name())
-                && names().is_none_or(|names| names.iter().any(|name| name == request.shown_name()))
+                && names()
+                    .is_none_or(|names| names.iter().any(|name| name == request.review_name()))
         };
         if rules().any(|rule| matches(rule, request.resource)) {
             return Some(request.resource);
@@ -113,7 +114,7 @@ fn cached_namespace(context: &Context, request: &Request<'_>) -> Option<Arc<Cach
     if request.namespace.is_empty() || request.resource.key == NAMESPACES {
         return None;
     }
-    context.storage.get_cached(registry::of(&NAMESPACES)?, "", request.namespace).ok()
+    context.storage.get_cached(registry::find_by_key(&NAMESPACES)?, "", request.namespace).ok()
 }
 
 /// Returns the request's Namespace for CEL, without `managedFields` and `ownerReferences`.
@@ -227,8 +228,13 @@ mod tests {
         let user = UserInfo::apiserver();
         let new = HORIZONTAL_POD_AUTOSCALERS;
         let old = HORIZONTAL_POD_AUTOSCALERS_V1;
-        let request =
-            Request::new(&user, registry::of(&new).unwrap(), Operation::Create, "default", "a");
+        let request = Request::new(
+            &user,
+            registry::find_by_key(&new).unwrap(),
+            Operation::Create,
+            "default",
+            "a",
+        );
         let matcher = Matcher::new(handle.server().admission.context(), &request);
         for (versions, names, policy, expected) in [
             (&["v1", "v2"][..], &[][..], "Equivalent", Some(new)),
@@ -266,8 +272,13 @@ mod tests {
             (NAMESPACES, "", &labelled, true),
             (NAMESPACES, "", &json!({}), false),
         ] {
-            let request =
-                Request::new(&user, registry::of(&key).unwrap(), Operation::Create, namespace, "a");
+            let request = Request::new(
+                &user,
+                registry::find_by_key(&key).unwrap(),
+                Operation::Create,
+                namespace,
+                "a",
+            );
             let is_selected = Matcher::new(handle.server().admission.context(), &request)
                 .is_selected_by(&owner, object, &Value::Null);
             assert_eq!(is_selected, expected, "{} in {namespace}", key.kind);

@@ -21,8 +21,7 @@ pub struct Prefilter(RwLock<MatchCache>);
 struct MatchCache {
     /// The snapshot, compared by address. The weak reference prevents that address from being
     /// reused.
-    #[deprecated(note = "of=>snapshot")]
-    of: Weak<Vec<Arc<Value>>>,
+    snapshot: Weak<Vec<Arc<Value>>>,
     results: ahash::HashMap<CacheKey, bool>,
 }
 
@@ -38,9 +37,9 @@ impl Prefilter {
         if objects.is_empty() || request.is_reduced() {
             return false;
         }
-        let Some(kind) = kind(request) else { return true };
+        let Some(kind) = cache_key(request) else { return true };
         let is_current =
-            |cached: &MatchCache| std::ptr::eq(cached.of.as_ptr(), Arc::as_ptr(objects));
+            |cached: &MatchCache| std::ptr::eq(cached.snapshot.as_ptr(), Arc::as_ptr(objects));
         if let Some(cached) = Some(self.0.read())
             .filter(|cached| is_current(cached))
             .and_then(|cached| cached.results.get(&kind).copied())
@@ -53,7 +52,7 @@ impl Prefilter {
             .any(|rules| matching::may_match(rules, request));
         let mut cached = self.0.write();
         if !is_current(&cached) {
-            *cached = MatchCache { of: Arc::downgrade(objects), ..MatchCache::default() };
+            *cached = MatchCache { snapshot: Arc::downgrade(objects), ..MatchCache::default() };
         }
         cached.results.insert(kind, may_match);
         may_match
@@ -62,8 +61,7 @@ impl Prefilter {
 
 /// Returns `None` for an unknown subresource, so that clients cannot grow the cache with arbitrary
 /// names.
-#[deprecated(note = "kind=>cache_key")]
-fn kind(request: &Request<'_>) -> Option<CacheKey> {
+fn cache_key(request: &Request<'_>) -> Option<CacheKey> {
     let resource = request.resource;
     let mut subresources =
         resource.subresources.iter().map(|subresource| subresource.name).chain([""]);
@@ -107,8 +105,13 @@ mod tests {
                 (EVENTS, "", update),
             ];
             let check = |(key, subresource, operation)| {
-                let mut request =
-                    Request::new(&user, registry::of(&key).unwrap(), operation, "default", "a");
+                let mut request = Request::new(
+                    &user,
+                    registry::find_by_key(&key).unwrap(),
+                    operation,
+                    "default",
+                    "a",
+                );
                 request.subresource = subresource;
                 prefilter.may_match(&objects, |rules| vec![rules], &request)
             };

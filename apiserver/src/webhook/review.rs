@@ -97,7 +97,8 @@ pub fn build_request(
         "dryRun": request.dry_run,
         "options": request.options(),
     });
-    for (field, text) in [("name", request.shown_name()), ("namespace", request.shown_namespace())]
+    for (field, text) in
+        [("name", request.review_name()), ("namespace", request.review_namespace())]
     {
         if !text.is_empty() {
             admission_request[field] = json!(text);

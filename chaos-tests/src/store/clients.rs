@@ -5,9 +5,9 @@ use std::{ops::Range, sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 use kontiki_judge::{
-    calls::{Seen, draw, remember},
+    calls::{LastRevisions, generate_call, record_revisions},
     check::{historical_reads::HistoricalRead, leases::Lease},
-    history::{Answer, Call, Key, Step, Value},
+    history::{Call, CallResponse, Key, Step, Value},
     wire,
 };
 use kontiki_proto::etcdserverpb::{
@@ -55,14 +55,14 @@ impl Client {
     }
 
     /// Sends the request for `call`, and records the call and its outcome in the history.
-    async fn send(&mut self, call: &Call, request: Request) -> Option<Answer> {
+    async fn send(&mut self, call: &Call, request: Request) -> Option<CallResponse> {
         let operation_id = self
             .records
             .history
-            .begin(&format!("a client of member {}", self.member), call.clone());
+            .record_invocation(&format!("a client of member {}", self.member), call.clone());
         let mut kv = KvClient::new(self.channel.clone());
         let sent_request = async {
-            Ok(wire::answer(match request {
+            Ok(wire::to_response(match request {
                 Request::RequestPut(request) => {
                     Response::ResponsePut(kv.put(request).await?.into_inner())
                 }
@@ -79,11 +79,11 @@ impl Client {
         };
         let response = self.with_timeout(sent_request).await;
         match &response {
-            Ok(response) => self.records.history.answered(operation_id, response.clone()),
+            Ok(response) => self.records.history.record_response(operation_id, response.clone()),
             Err(status) if status.message() == NO_LEADER => {
-                self.records.history.refused(operation_id)
+                self.records.history.record_rejection(operation_id)
             }
-            Err(status) => self.records.history.unknown(operation_id, status),
+            Err(status) => self.records.history.record_indeterminate(operation_id, status),
         }
         response.ok()
     }
@@ -91,12 +91,12 @@ impl Client {
     /// Issues random reads and writes forever.
     pub async fn read_and_write(mut self) {
         let mut next_value = Value::from(self.rng.random::<u32>()) << 32;
-        let mut seen = Seen::new();
+        let mut seen = LastRevisions::new();
         loop {
             self.pause(0..40).await;
-            let call = draw(&mut self.rng, &mut next_value, &seen);
+            let call = generate_call(&mut self.rng, &mut next_value, &seen);
             if let Some(response) = self.send(&call, wire::to_request(&call)).await {
-                remember(&mut seen, &call, &response);
+                record_revisions(&mut seen, &call, &response);
                 self.records.responses[self.member].increment();
             } else {
                 self.pause(50..150).await;
@@ -128,7 +128,7 @@ impl Client {
                 .lock()
                 .insert(lease_key, Lease { ttl_ms, renewed_ms, revoked: false });
             // Model the expiry as a delete that never gets a response.
-            self.records.history.begin(
+            self.records.history.record_invocation(
                 "a lease",
                 Call { success: vec![Step::Delete(lease_key)], ..Call::default() },
             );
@@ -213,7 +213,11 @@ impl Client {
                 Err(status) if status.message() == COMPACTED => None,
                 Err(_) => continue,
             };
-            self.records.historical_reads.lock().reads.push(HistoricalRead { revision, found });
+            self.records
+                .historical_reads
+                .lock()
+                .reads
+                .push(HistoricalRead { revision, entries: found });
         }
     }
 
@@ -225,7 +229,7 @@ impl Client {
         let mut kv = KvClient::new(self.channel.clone());
         let request = pb::CompactionRequest { revision, physical: self.rng.random_bool(0.5) };
         if self.with_timeout(kv.compact(request)).await.is_ok() {
-            self.records.trace.note(format_args!("compacted up to {revision}"));
+            self.records.trace.log(format_args!("compacted up to {revision}"));
             self.records.compactions.increment();
         }
     }

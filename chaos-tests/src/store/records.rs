@@ -12,7 +12,8 @@ use std::{
 use anyhow::{Context, Result};
 use kontiki_judge::{
     check::{
-        self, historical_reads::Past, indeterminate, leases::Lease, linearizability, watch::Watched,
+        self, historical_reads::ReadHistory, indeterminate, leases::Lease, linearizability,
+        watch::WatchLog,
     },
     history::{History, Key},
     trace::Trace,
@@ -41,11 +42,11 @@ pub struct Records {
     pub trace: Arc<Trace>,
     pub history: History,
     pub leases: Mutex<BTreeMap<Key, Lease>>,
-    pub historical_reads: Mutex<Past>,
+    pub historical_reads: Mutex<ReadHistory>,
     /// Watchers of the whole key range.
-    pub all_keys_watchers: [Mutex<Watched>; MEMBERS],
+    pub all_keys_watchers: [Mutex<WatchLog>; MEMBERS],
     /// Watchers of a single key.
-    pub one_key_watchers: [Mutex<Watched>; MEMBERS],
+    pub one_key_watchers: [Mutex<WatchLog>; MEMBERS],
     /// Successful reads and writes per member.
     pub responses: [Counter; MEMBERS],
     /// If set, a member's clients pause once its `responses` count reaches this value.
@@ -59,19 +60,19 @@ pub struct Records {
 }
 
 /// The revision up to which a watcher has received all events.
-pub fn received_revision(watched: &Mutex<Watched>) -> i64 {
+pub fn received_revision(watched: &Mutex<WatchLog>) -> i64 {
     let watched = watched.lock();
-    watched.messages.last().map_or(watched.from - 1, |message| message.revision)
+    watched.messages.last().map_or(watched.start_revision - 1, |message| message.revision)
 }
 
 impl Records {
     pub fn new() -> Self {
-        let trace = Arc::new(Trace::since(Instant::now()));
+        let trace = Arc::new(Trace::with_real_time(Instant::now()));
         let watchers = |keys: &str| {
             std::array::from_fn(|index| {
-                Mutex::new(Watched {
+                Mutex::new(WatchLog {
                     name: format!("watcher {index} of {keys}"),
-                    from: 2,
+                    start_revision: 2,
                     messages: vec![],
                 })
             })
@@ -101,8 +102,8 @@ impl Records {
     /// Coverage counts. A count of zero means that the corresponding check passes vacuously.
     pub fn counts(&self) -> [(&'static str, u64); 6] {
         let leases = self.leases.lock().clone();
-        let events = |watchers: &[Mutex<Watched>]| -> Vec<_> {
-            let events_of_watcher = |watched: &Watched| {
+        let events = |watchers: &[Mutex<WatchLog>]| -> Vec<_> {
+            let events_of_watcher = |watched: &WatchLog| {
                 watched
                     .messages
                     .iter()
@@ -122,7 +123,7 @@ impl Records {
             .filter(has_expired)
             .count();
         let reads =
-            self.historical_reads.lock().reads.iter().filter(|read| read.found.is_some()).count();
+            self.historical_reads.lock().reads.iter().filter(|read| read.entries.is_some()).count();
         [
             (
                 "events with a previous value",
@@ -138,7 +139,7 @@ impl Records {
 
     /// Runs the checkers. Watchers must first have received all acknowledged writes.
     pub fn validate(&self) -> Result<()> {
-        let copy = |watchers: &[Mutex<Watched>]| -> Vec<Watched> {
+        let copy = |watchers: &[Mutex<WatchLog>]| -> Vec<WatchLog> {
             watchers.iter().map(|watched| watched.lock().clone()).collect()
         };
         let all_keys_watchers = copy(&self.all_keys_watchers);
@@ -147,7 +148,7 @@ impl Records {
             &copy(&self.one_key_watchers),
             &self.historical_reads.lock(),
         )?;
-        let settled = indeterminate::settle(&self.history.operations(), &committed);
+        let settled = indeterminate::resolve(&self.history.operations(), &committed);
         settled.and_then(|settled| linearizability::check(&settled)).context("linearizability")?;
         check::leases::check(&self.leases.lock(), &all_keys_watchers)
     }

@@ -113,7 +113,8 @@ impl TestCluster {
             .err()
             .map(|error| format!("{error:#}"));
         let operations = self.records.history.operations();
-        let completed = operations.iter().filter(|operation| operation.end.is_some()).count();
+        let completed =
+            operations.iter().filter(|operation| operation.completion.is_some()).count();
         let counts = self
             .records
             .counts()
@@ -163,7 +164,7 @@ impl TestCluster {
     fn inject(&mut self, step: &Step) -> Result<()> {
         let leader = self.wait_for("a member leads", |cluster| Ok(cluster.leader()))?;
         let target = (leader + step.leader_offset) % MEMBERS;
-        self.records.trace.note(format_args!("fault {step:?} at member {target}"));
+        self.records.trace.log(format_args!("fault {step:?} at member {target}"));
         match step.fault {
             Fault::Kill => {
                 self.members[target].kill();
@@ -218,7 +219,7 @@ impl TestCluster {
     }
 
     fn wait_until_all_serve(&mut self) -> Result<()> {
-        self.records.trace.note(format_args!("everything is whole"));
+        self.records.trace.log(format_args!("everything is whole"));
         // Pause each member's clients once it has served enough requests. Otherwise, on a slow
         // machine, a lagging member would keep falling behind and needing another snapshot.
         *self.records.response_limits.lock() = Some(
@@ -286,7 +287,10 @@ impl TestCluster {
     fn converged_hashes(&self) -> Option<(i64, Vec<Option<pb::HashKvResponse>>)> {
         let hashes = self
             .query_all(async |mut member| member.hash_kv(pb::HashKvRequest { revision: 0 }).await);
-        Some((convergence::comparable(&hashes, self.records.history.last_revision())?, hashes))
+        Some((
+            convergence::comparable_revision(&hashes, self.records.history.last_revision())?,
+            hashes,
+        ))
     }
 }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream};
 use kontiki_judge::{
-    check::watch::{ONE_KEY, Watched},
+    check::watch::{ONE_KEY, WatchLog},
     trace::Trace,
     wire,
 };
@@ -47,7 +47,7 @@ pub async fn watch(
             start_revision: received_revision(watched) + 1,
             ..template.clone()
         };
-        records.trace.note(format_args!(
+        records.trace.log(format_args!(
             "{} resumes at {} on member {member}",
             watched.lock().name,
             request.start_revision
@@ -68,7 +68,7 @@ pub async fn watch(
 async fn listen(
     member: Channel,
     request: pb::WatchCreateRequest,
-    watched: &Mutex<Watched>,
+    watched: &Mutex<WatchLog>,
     trace: &Trace,
 ) -> Result<(), Status> {
     let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) };

@@ -72,8 +72,7 @@ pub fn script(shell: Shell) -> Result<Vec<u8>> {
 
 /// If a completion script started this process, prints the candidates and returns true. Call it
 /// before starting any thread.
-#[deprecated(note = "respond=>complete_if_requested")]
-pub fn respond(program: impl Fn() -> Command) -> bool {
+pub fn complete_if_requested(program: impl Fn() -> Command) -> bool {
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
     if std::env::var_os(SHELL_VARIABLE).is_none()
         || arguments.get(1).is_none_or(|argument| argument != "--")

@@ -29,7 +29,7 @@ impl ResourceType {
     /// A built-in resource, without a discovery request.
     #[must_use]
     pub fn builtin(key: &ResourceKey) -> Self {
-        let entry = registry::of(key);
+        let entry = registry::find_by_key(key);
         let strings = |field: fn(&registry::Resource) -> &'static [&'static str]| {
             entry.map(field).unwrap_or_default().iter().map(|&text| text.to_owned()).collect()
         };

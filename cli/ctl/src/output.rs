@@ -16,15 +16,14 @@ use anyhow::Result;
 struct StdoutError(#[source] io::Error);
 
 /// Writes and flushes `bytes` without escaping them.
-#[deprecated(note = "raw=>write_raw")]
-pub fn raw(bytes: &[u8]) -> Result<()> {
+pub fn write_raw(bytes: &[u8]) -> Result<()> {
     let mut stdout = io::stdout().lock();
     Ok(stdout.write_all(bytes).and_then(|()| stdout.flush()).map_err(StdoutError)?)
 }
 
 /// Writes `text`, escaped as by [`escape`].
 pub fn write(text: &str) -> Result<()> {
-    raw(escape(text).as_bytes())
+    write_raw(escape(text).as_bytes())
 }
 
 /// Writes `text`, escaped as by [`escape`], and a newline.
@@ -33,11 +32,10 @@ pub fn line(text: impl Display) -> Result<()> {
 }
 
 /// Writes a chunk of a stream: unchanged to a pipe or a file, and escaped to a terminal.
-#[deprecated(note = "data=>write_chunk")]
-pub fn data(bytes: &[u8]) -> Result<()> {
+pub fn write_chunk(bytes: &[u8]) -> Result<()> {
     static INCOMPLETE: Mutex<Vec<u8>> = Mutex::new(Vec::new());
     if !io::stdout().is_terminal() {
-        return raw(bytes);
+        return write_raw(bytes);
     }
     let text = decode_chunk(&mut INCOMPLETE.lock().unwrap_or_else(PoisonError::into_inner), bytes);
     write(&text.replace("\r\n", "\n"))
@@ -63,8 +61,7 @@ pub fn stderr_line(text: impl Display) {
 
 /// Reports on standard error that a list is empty. `namespace` is empty for all namespaces and for
 /// a cluster-scoped resource.
-#[deprecated(note = "no_resources=>print_no_resources")]
-pub fn no_resources(namespace: &str) {
+pub fn print_no_resources(namespace: &str) {
     match namespace {
         "" => stderr_line("No resources found"),
         _ => stderr_line(format_args!("No resources found in {namespace} namespace.")),
@@ -72,8 +69,7 @@ pub fn no_resources(namespace: &str) {
 }
 
 /// Writes the server's warnings to standard error.
-#[deprecated(note = "warnings=>print_warnings")]
-pub fn warnings(warnings: &[String]) {
+pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         stderr_line(format_args!("Warning: {warning}"));
     }

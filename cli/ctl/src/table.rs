@@ -40,7 +40,7 @@ impl Table {
 
     /// Removes the rows and writes them to standard output.
     pub fn print(&mut self) -> Result<()> {
-        output::raw(self.render().as_bytes())
+        output::write_raw(self.render().as_bytes())
     }
 }
 

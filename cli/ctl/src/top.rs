@@ -123,7 +123,7 @@ impl Usage {
     }
 
     fn cells(self) -> [String; 2] {
-        [format!("{}m", self.cpu.milli()), format!("{}Mi", self.memory.whole() >> 20)]
+        [format!("{}m", self.cpu.milli()), format!("{}Mi", self.memory.value() >> 20)]
     }
 }
 
@@ -139,7 +139,7 @@ impl Command {
                     flags.common.target(&ResourceType::builtin(&NODES), "", flags.name.clone());
                 let nodes = values(session.fetch(&target).await?);
                 if nodes.is_empty() {
-                    output::no_resources("");
+                    output::print_no_resources("");
                     return Ok(());
                 }
                 let metrics = values(session.fetch(&metrics_target(&target)).await?);
@@ -157,7 +157,7 @@ impl Command {
                 let metrics = values(session.fetch(&metrics_target(&target)).await?);
                 if metrics.is_empty() {
                     ensure!(session.fetch(&target).await?.is_empty(), "metrics not available yet");
-                    output::no_resources(namespace);
+                    output::print_no_resources(namespace);
                     return Ok(());
                 }
                 flags.table(&metrics).print()

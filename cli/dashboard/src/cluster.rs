@@ -139,8 +139,7 @@ impl Cluster {
     }
 
     /// Starts a GET and returns its body. An error response becomes a [`Status`].
-    #[deprecated(note = "open=>get_stream")]
-    pub async fn open(&self, path: &ApiPath, accept: &str) -> Result<ResponseBody> {
+    pub async fn get_stream(&self, path: &ApiPath, accept: &str) -> Result<ResponseBody> {
         let request =
             Request::get(path.as_str()).header(header::ACCEPT, accept).body(Bytes::new())?;
         let (head, mut body) = self.transport.send(request).await?.into_parts();
@@ -158,8 +157,7 @@ impl Cluster {
     }
 
     /// Reads one JSON response.
-    #[deprecated(note = "read=>get_json")]
-    pub async fn read<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    pub async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let request = self.client.request(Method::GET, path.to_owned(), "", Bytes::new());
         Ok(serde_json::from_slice(
             &tokio::time::timeout(READ_TIMEOUT, request)
@@ -169,7 +167,7 @@ impl Cluster {
     }
 
     pub async fn members(&self) -> Result<Vec<Member>> {
-        self.read(protocol::MEMBERS).await
+        self.get_json(protocol::MEMBERS).await
     }
 
     /// Periodically refreshes the list of API servers to fail over to, if the user is allowed to

@@ -70,7 +70,7 @@ impl LocalCluster {
             Fault::Rejoin => (Action::Rejoin, "rejoin"),
         };
         if !self.is_rootless {
-            return faults::act(&self.name, node, action);
+            return faults::apply(&self.name, node, action);
         }
         let output = self.run("node", &[verb, "--", node])?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());

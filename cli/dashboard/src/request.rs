@@ -52,7 +52,7 @@ impl Request {
             })
             .to_string(),
             Self::Get { path, table } => {
-                let mut body = cluster.open(&path, if table { TABLE } else { JSON }).await?;
+                let mut body = cluster.get_stream(&path, if table { TABLE } else { JSON }).await?;
                 // An empty chunk reports that a watch or a log is open.
                 output.write(&[]).await?;
                 while let Some(frame) = body.frame().await {
@@ -65,7 +65,9 @@ impl Request {
                 }
                 return Ok(());
             }
-            Self::Yaml { path, reveal } => yaml::render(cluster.read(path.as_str()).await?, reveal),
+            Self::Yaml { path, reveal } => {
+                yaml::render(cluster.get_json(path.as_str()).await?, reveal)
+            }
             Self::Members => health::members(cluster).await?.to_string(),
             Self::Status => health::status(cluster).await?.to_string(),
             Self::Action { action } => return action.run(cluster.command(), output).await,

@@ -35,8 +35,8 @@ impl Arguments {
             Ok(configuration) => settings.admission = configuration,
             Err(error) => errors.push(format!("{error:#}")),
         }
-        settings.plugins_on = self.enable_admission_plugins;
-        settings.plugins_off = self.disable_admission_plugins;
+        settings.enabled_plugins = self.enable_admission_plugins;
+        settings.disabled_plugins = self.disable_admission_plugins;
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 

@@ -94,8 +94,8 @@ impl Arguments {
 
     fn authorizer(&self, mode: &str) -> Result<AuthorizerConfig> {
         match mode {
-            "Node" => Ok(AuthorizerConfig::Nodes),
-            "RBAC" => Ok(AuthorizerConfig::Roles),
+            "Node" => Ok(AuthorizerConfig::Node),
+            "RBAC" => Ok(AuthorizerConfig::Rbac),
             "Webhook" => self.webhook().map(AuthorizerConfig::Webhook),
             _ => bail!(
                 "--authorization-mode={mode} cannot be honoured: only Node, RBAC and Webhook are \
@@ -118,7 +118,7 @@ impl Arguments {
             authorized_ttl: self.authorization_webhook_cache_authorized_ttl,
             unauthorized_ttl: self.authorization_webhook_cache_unauthorized_ttl,
             timeout: WEBHOOK_TIMEOUT,
-            is_strict: false,
+            denies_on_failure: false,
             conditions: Vec::new(),
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use kontiki_apiserver::{Settings, addresses::NodePorts, admission::Tolerated};
+use kontiki_apiserver::{Settings, addresses::NodePortRange, admission::TolerationSeconds};
 
 /// Upper bound of `--goaway-chance`, the fraction of requests that get an HTTP/2 GOAWAY.
 const GOAWAY_CHANCE_MAX: f64 = 0.02;
@@ -18,7 +18,7 @@ pub struct Arguments {
         value_parser = NodePorts::parse,
         env = "KONTIKI_SERVICE_NODE_PORT_RANGE"
     )]
-    pub service_node_port_range: NodePorts,
+    pub service_node_port_range: NodePortRange,
     /// tolerationSeconds of the default toleration for the not-ready taint
     #[arg(long, default_value_t = 300, env = "KONTIKI_DEFAULT_NOT_READY_TOLERATION_SECONDS")]
     pub default_not_ready_toleration_seconds: u32,
@@ -90,15 +90,16 @@ impl Arguments {
             );
         }
         settings.node_ports = self.service_node_port_range;
-        settings.admission.failing_nodes = Tolerated {
+        settings.admission.default_toleration_seconds = TolerationSeconds {
             not_ready: self.default_not_ready_toleration_seconds,
             unreachable: self.default_unreachable_toleration_seconds,
         };
         settings.request_timeout = self.request_timeout;
-        settings.watch_life = Duration::from_secs(self.min_request_timeout);
-        settings.token_life_max = self.service_account_max_token_expiration;
-        settings.extended_token_life =
-            settings.extended_token_life.filter(|_| self.service_account_extend_token_expiration);
+        settings.min_watch_timeout = Duration::from_secs(self.min_request_timeout);
+        settings.token_lifetime_max = self.service_account_max_token_expiration;
+        settings.extended_token_lifetime = settings
+            .extended_token_lifetime
+            .filter(|_| self.service_account_extend_token_expiration);
         settings.goaway_chance = self.goaway_chance;
         settings.event_ttl = self.event_ttl;
         if errors.is_empty() { Ok(()) } else { Err(errors) }

@@ -76,7 +76,7 @@ impl Arguments {
         let file = ConfigurationFile {
             path,
             text,
-            own: service_account_issuer.to_owned(),
+            service_account_issuer: service_account_issuer.to_owned(),
             anonymous: config.anonymous.clone(),
         };
         Ok(AuthenticationConfig { file: Some(file), ..config })
@@ -88,10 +88,10 @@ impl Arguments {
                 .map_err(|error| vec![format!("--oidc-ca-file {}: {error}", path.display())])?,
             None => Vec::new(),
         };
-        Issuer::of_flags(Settings {
+        Issuer::from_flags(Settings {
             issuer_url: self.oidc_issuer_url,
             client_id: self.oidc_client_id,
-            authorities: ca_bundle,
+            ca_bundle,
             username_claim: self.oidc_username_claim,
             username_prefix: self.oidc_username_prefix,
             groups_claim: self.oidc_groups_claim,

@@ -88,9 +88,9 @@ impl Arguments {
         let server = load_kubeconfig("audit-webhook-config-file", &self.audit_webhook_config_file)?;
         Ok(server.map(|server| audit::webhook::Settings {
             server,
-            batch_max: self.audit_webhook_batch_max_size.max(1),
-            wait_max: self.audit_webhook_batch_max_wait,
-            pause: self.audit_webhook_initial_backoff,
+            batch_max_size: self.audit_webhook_batch_max_size.max(1),
+            batch_max_wait: self.audit_webhook_batch_max_wait,
+            initial_backoff: self.audit_webhook_initial_backoff,
         }))
     }
 }

@@ -8,8 +8,8 @@ use kontiki_cluster as cluster;
 use kontiki_cluster::{
     agent::{Exit, Identity},
     install,
-    join_client::Join,
-    settings::Requested,
+    join_client::JoinConfig,
+    settings::RequestedSettings,
 };
 use kontiki_kubelet::network::load_balancers::LoopbackRange;
 use kontiki_node::agent;
@@ -133,11 +133,11 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
             addresses: arguments.node.addresses()?,
             kubelet_port: arguments.node.port,
             join,
-            requested: Requested {
+            requested_settings: RequestedSettings {
                 cluster_cidr: flags.if_set("cluster-cidr", &arguments.cluster_cidr),
                 cluster_domain: flags.if_set("cluster-domain", &arguments.cluster_domain),
                 cluster_dns: flags.if_set("cluster-dns", &arguments.cluster_dns),
-                ..Requested::default()
+                ..RequestedSettings::default()
             },
         });
         let Some(enrolled) = cancel.run_until_cancelled(enrollment).await.transpose()? else {
@@ -149,7 +149,7 @@ fn run_once(arguments: &Arguments, flags: &FlagValues) -> Result<Exit> {
 }
 
 /// Validates the flags of `kontiki install agent`, and reads the token.
-pub fn validate_for_install(arguments: &Arguments) -> Result<Join> {
+pub fn validate_for_install(arguments: &Arguments) -> Result<JoinConfig> {
     arguments.node.validate()?;
     arguments.node.addresses()?;
     arguments.join.read()?.context("`kontiki install agent` requires --join")

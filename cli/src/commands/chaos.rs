@@ -7,7 +7,7 @@ use http::Uri;
 use kontiki_host::output;
 use kontiki_local::chaos::{
     custom,
-    load::check_address,
+    load::parse_probe_url,
     run::{self, Options},
     scenario::SCENARIOS,
 };
@@ -56,7 +56,7 @@ pub fn run(command: Command) -> Result<ExitCode> {
     let arguments = match command {
         Command::List => {
             for scenario in SCENARIOS.iter() {
-                output::line(format_args!("{:<12} {}", scenario.name, scenario.about))?;
+                output::line(format_args!("{:<12} {}", scenario.name, scenario.description))?;
             }
             return Ok(ExitCode::SUCCESS);
         }

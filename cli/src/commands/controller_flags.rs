@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kontiki_controllers::{failover::Delay, node_ipam, node_lifecycle::Rates};
-use kontiki_node::{files::Pair, server::ControllerOptions};
+use kontiki_controllers::{failover::Delay, node_ipam, node_lifecycle::EvictionRates};
+use kontiki_node::{files::CertKeyPaths, server::ControllerOptions};
 
 use super::vpa_flags::VpaFlags;
 
@@ -69,19 +69,21 @@ impl ControllerFlags {
     pub fn options(
         &self,
         cluster_cidr: &str,
-        signing_ca: Option<Pair>,
+        signing_ca: Option<CertKeyPaths>,
         vpa: &VpaFlags,
     ) -> Result<ControllerOptions> {
         anyhow::ensure!(
             self.failover_after.0.is_none() || self.node_eviction_rate > 0.0,
             "--failover-after has no effect with --node-eviction-rate 0"
         );
-        let masks =
-            node_ipam::Masks { v4: self.node_cidr_mask_size, v6: self.node_cidr_mask_size_ipv6 };
+        let masks = node_ipam::NodeMaskSizes {
+            v4: self.node_cidr_mask_size,
+            v6: self.node_cidr_mask_size_ipv6,
+        };
         Ok(ControllerOptions {
             signing_ca,
             kubelet_serving_ca: None,
-            pod_networks: node_ipam::networks(cluster_cidr, masks)?,
+            pod_networks: node_ipam::parse_cluster_cidrs(cluster_cidr, masks)?,
             legacy_token_clean_up_period: Duration::from_secs(
                 self.legacy_service_account_token_clean_up_period_hours * 3600,
             ),
@@ -89,7 +91,7 @@ impl ControllerFlags {
             node_monitor_grace_period: Duration::from_secs(self.node_monitor_grace_period_seconds),
             failover_after: self.failover_after,
             ingress: !self.disable_ingress,
-            eviction_rates: Rates {
+            eviction_rates: EvictionRates {
                 node_eviction_rate: self.node_eviction_rate,
                 secondary_node_eviction_rate: self.secondary_node_eviction_rate,
                 unhealthy_zone_threshold: self.unhealthy_zone_threshold,

@@ -9,7 +9,7 @@ use kontiki_cluster::{
 };
 use kontiki_host::output;
 use kontiki_local::{access, cgroup, paths::Paths};
-use kontiki_node::preflight::Missing;
+use kontiki_node::preflight::MissingRequirement;
 
 /// Flags of `kontiki doctor`.
 #[derive(clap::Args)]
@@ -70,10 +70,11 @@ fn local_findings() -> Result<Vec<Finding>> {
     let paths = Paths::new("doctor.invalid")?;
     let finding =
         |severity, message, remedy| Finding { check: "local cluster", severity, message, remedy };
-    let failure = |Missing { what: requirement, remedy }| {
+    let failure = |MissingRequirement { description: requirement, remedy }| {
         finding(Severity::Failure, format!("this machine lacks {requirement}"), Some(remedy))
     };
-    let mut findings: Vec<Finding> = access::missing(&paths).into_iter().map(failure).collect();
+    let mut findings: Vec<Finding> =
+        access::missing_requirements(&paths).into_iter().map(failure).collect();
     if findings.is_empty() {
         findings.push(finding(
             Severity::Ok,

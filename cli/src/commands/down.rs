@@ -4,7 +4,7 @@ use anyhow::Result;
 use kontiki_host::output;
 use kontiki_local::{
     access,
-    down::{self, Data, Outcome},
+    down::{self, DataPolicy, Outcome},
     paths::Paths,
 };
 
@@ -28,13 +28,13 @@ pub struct Arguments {
 pub fn run(arguments: &Arguments) -> Result<()> {
     access::enter(&arguments.name)?;
     let data = if arguments.keep_data {
-        Data::Keep { stop_timeout: arguments.stop.stop_timeout }
+        DataPolicy::Keep { stop_timeout: arguments.stop.stop_timeout }
     } else {
-        Data::Delete
+        DataPolicy::Delete
     };
     let outcome = down::run(&arguments.name, data)?;
     output::line(summary(&arguments.name, &outcome))?;
-    let backups = Paths::new(&arguments.name)?.kept_backups();
+    let backups = Paths::new(&arguments.name)?.preserved_backups();
     if !arguments.keep_data && backups.exists() {
         output::line(format_args!(
             "its backups and their secrets are kept in {}",

@@ -155,7 +155,7 @@ fn import(file: &Path, Target { name, data_dir }: Target, tag: Option<&str>) -> 
     if let Some((paths, spec)) = containerd_cluster {
         targets.extend(spec.nodes().iter().map(|node| containerd::root(paths, &node.name)));
     } else if let Some((paths, _)) = cluster {
-        images::note_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
+        images::record_imported(paths, imported.images.iter().map(|image| image.id.as_str()))?;
     } else if let Ok(endpoint) = fs::read_to_string(endpoint_file(Path::new(RUN_DIR))) {
         imported.warnings.push(format!(
             "this machine's agent uses {endpoint}, which does not see images in a data directory"

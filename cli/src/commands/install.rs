@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use clap::{ArgMatches, parser::ValueSource};
 use kontiki_cluster::{
-    install::{self, Installed, Settings, Uninstalled},
+    install::{self, InstalledService, Settings, UninstalledService},
     protocol::Role,
 };
 use kontiki_host::output;
@@ -132,7 +132,7 @@ fn collect_settings(command: &clap::Command, matches: &ArgMatches) -> Result<Set
     Ok(settings)
 }
 
-fn describe_installed(role: Role, installed: &Installed) -> String {
+fn describe_installed(role: Role, installed: &InstalledService) -> String {
     let mut text = format!("The {role} {} is ready, and starts at every boot.\n", installed.name);
     let Some(kubeconfig) = installed.kubeconfig.as_deref().map(Path::display) else { return text };
     text += &format!("To use the cluster:\n  export KUBECONFIG={kubeconfig}\n");
@@ -156,9 +156,9 @@ fn describe_installed(role: Role, installed: &Installed) -> String {
     )
 }
 
-fn describe_uninstalled(service: &Uninstalled, is_purged: bool) -> String {
+fn describe_uninstalled(service: &UninstalledService, is_purged: bool) -> String {
     let kept = service
-        .kept
+        .retained_paths
         .iter()
         .map(|path| path.display().to_string())
         .collect::<Vec<_>>()
@@ -175,7 +175,7 @@ fn describe_uninstalled(service: &Uninstalled, is_purged: bool) -> String {
             "The {role} is uninstalled. Files that may belong to others remain in {kept}.\n"
         ),
     };
-    if let Some(name) = &service.listed_as {
+    if let Some(name) = &service.registered_name {
         let command = if service.role == Role::Server {
             "kontiki member remove"
         } else {

@@ -4,7 +4,7 @@ use std::{io::ErrorKind, path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result};
 use kontiki_cluster::{
-    join_client::{Join, MissingToken, ServerUrl},
+    join_client::{JoinConfig, MissingToken, ServerUrl},
     token::Token,
 };
 
@@ -30,7 +30,7 @@ pub struct JoinFlags {
 
 impl JoinFlags {
     /// Returns the server URL and the token, or `None` without `--join`.
-    pub fn read(&self) -> Result<Option<Join>> {
+    pub fn read(&self) -> Result<Option<JoinConfig>> {
         let Some(server) = self.join.clone() else { return Ok(None) };
         let token = match (&self.token, &self.token_file) {
             (Some(token), _) => Ok(token.parse().context("--token")?),
@@ -52,6 +52,6 @@ impl JoinFlags {
             }
             (None, None) => Err(MissingToken::NotSpecified),
         };
-        Ok(Some(Join { server, token }))
+        Ok(Some(JoinConfig { server, token }))
     }
 }

@@ -127,7 +127,7 @@ fn print_node(paths: &Paths, node: &Node, arguments: &Arguments) -> Result<()> {
             if selected_processes.len() > 1 {
                 output::line(format_args!("==> {process} <=="))?;
             }
-            output::data(&text)?;
+            output::write_chunk(&text)?;
         }
         if !arguments.logs.follow {
             return Ok(());

@@ -216,7 +216,7 @@ pub fn run(NodeArguments { name: explicit_name, command }: &NodeArguments) -> Re
             ))?);
         }
         Command::Stop { target: Target { node }, stop } => {
-            faults::act_within(name, node, Action::Stop, stop.stop_timeout)?;
+            faults::apply_with_stop_timeout(name, node, Action::Stop, stop.stop_timeout)?;
             return output::line(format_args!(
                 "{node} is stopped; `kontiki node start` or `kontiki up` starts it"
             ));
@@ -248,7 +248,7 @@ pub fn run(NodeArguments { name: explicit_name, command }: &NodeArguments) -> Re
         }
         Command::Rejoin(target) => (target, Action::Rejoin, "is connected again"),
     };
-    faults::act(name, node, action)?;
+    faults::apply(name, node, action)?;
     if action == Action::Start {
         membership::readmit(name, node)?;
     }

@@ -167,7 +167,7 @@ impl NodeFlags {
             node_ips: identity.addresses,
             external_ips: self.node_external_ip.clone(),
             has_cloud_provider: self.cloud_provider.is_some(),
-            reserved: agent::Reserved::default(),
+            reserved: agent::ReservedPorts::default(),
             servers: identity.servers,
             data_dir,
             log_dir: self.log_dir.clone(),

@@ -61,7 +61,7 @@ pub fn harden(settings: &mut Settings, is_anonymous_explicit: bool) -> Result<()
         settings.anonymous = Anonymous::Nowhere;
     }
     ensure!(
-        !settings.plugins_off.iter().any(|plugin| plugin == "PodSecurity"),
+        !settings.disabled_plugins.iter().any(|plugin| plugin == "PodSecurity"),
         "--profile hardened requires PodSecurity, which is in --disable-admission-plugins"
     );
     let result = settings.admission.pod_security.restrict();
@@ -108,7 +108,7 @@ mod tests {
         );
         settings.anonymous = Anonymous::Paths(vec!["/readyz".to_owned()]);
         harden(&mut settings, true).unwrap();
-        assert!(settings.anonymous.admits("/readyz"));
+        assert!(settings.anonymous.allows("/readyz"));
         assert_eq!(settings.admission.pod_security.exemptions.namespaces, ["storage"]);
     }
 
@@ -121,7 +121,7 @@ mod tests {
         assert!(
             harden(
                 &mut Settings {
-                    plugins_off: vec!["PodSecurity".to_owned()],
+                    disabled_plugins: vec!["PodSecurity".to_owned()],
                     ..Settings::default()
                 },
                 false

@@ -7,7 +7,7 @@ use anyhow::Result;
 use kontiki_cluster::{
     join_client::ServerUrl,
     operator::{Cluster, find_kubeconfig},
-    status::{self, Report, Target, Verdict},
+    status::{self, Health, Report, Target},
 };
 use kontiki_host::output;
 use kontiki_local::{access, mode::Mode, paths::Paths};
@@ -41,7 +41,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<ExitCode> {
         Some(_) => output::line(serde_json::to_string_pretty(&report)?)?,
         None => print(&report)?,
     }
-    Ok(if report.health == Verdict::Healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.health == Health::Healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
@@ -63,7 +63,7 @@ fn diagnose(arguments: &Arguments, flags: &FlagValues) -> Result<Report> {
         Some(server) => (server.to_string(), Vec::new()),
         None => (cluster.url.clone(), cluster.known_servers.clone()),
     };
-    let connect = |url: &str| cluster.client_of(vec![url.to_owned()]);
+    let connect = |url: &str| cluster.client_for(vec![url.to_owned()]);
     super::runtime()?.block_on(status::report(&Target { url, servers, connect: &connect }))
 }
 
@@ -77,10 +77,10 @@ fn print(report: &Report) -> Result<()> {
         print_line(if is_local { format!("{label:8} {text}") } else { format!("{label}: {text}") })
     };
     let health = match report.health {
-        Verdict::Healthy => "healthy",
-        Verdict::Unhealthy => "unhealthy",
-        Verdict::Unknown => "unknown",
-        Verdict::Stopped => {
+        Health::Healthy => "healthy",
+        Health::Unhealthy => "unhealthy",
+        Health::Unknown => "unknown",
+        Health::Stopped => {
             return report.problems.iter().try_for_each(|problem| {
                 print_line(format!("{}; {}", problem.message, problem.remedy))
             });

@@ -267,8 +267,8 @@ fn print_allocated_ports(spec: &ClusterSpec) -> Result<()> {
             let protocol = if port.udp { "udp" } else { "tcp" };
             output::line(format_args!(
                 "port {}/{protocol} of {node} is at {}",
-                port.node,
-                SocketAddr::new(port.listen, port.host)
+                port.node_port,
+                SocketAddr::new(port.listen, port.host_port)
             ))?;
         }
     }

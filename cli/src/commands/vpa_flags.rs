@@ -268,15 +268,15 @@ impl VpaFlags {
         let is_listed = |plugins: &[String]| plugins.iter().any(|name| name == VERTICAL_AUTOSCALER);
         if self.disable_vertical_autoscaler {
             ensure!(
-                !is_listed(&settings.plugins_on),
+                !is_listed(&settings.enabled_plugins),
                 "--disable-vertical-autoscaler conflicts with enabling {VERTICAL_AUTOSCALER}"
             );
         } else {
             ensure!(
-                !is_listed(&settings.plugins_off),
+                !is_listed(&settings.disabled_plugins),
                 "to disable {VERTICAL_AUTOSCALER}, use --disable-vertical-autoscaler"
             );
-            settings.plugins_on.push(VERTICAL_AUTOSCALER.to_owned());
+            settings.enabled_plugins.push(VERTICAL_AUTOSCALER.to_owned());
         }
         Ok(())
     }

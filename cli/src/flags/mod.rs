@@ -43,8 +43,7 @@ pub enum Support {
     /// Behaves as in the upstream program.
     Honoured,
     /// Any value is accepted. The string explains how the flag's purpose is met regardless.
-    #[deprecated(note = "Satisfied=>Accepted")]
-    Satisfied(&'static str),
+    Accepted(&'static str),
     /// Only the default is accepted. The string gives the reason.
     Refused(&'static str),
 }
@@ -118,8 +117,7 @@ impl Table {
     }
 
     /// The environment variable of a flag.
-    #[deprecated(note = "variable=>env_var_name")]
-    pub fn variable(&self, name: &str) -> String {
+    pub fn env_var_name(&self, name: &str) -> String {
         format!("{}{}", self.env_prefix, name.replace('-', "_").to_uppercase())
     }
 
@@ -133,7 +131,7 @@ impl Table {
             for flag in *flags {
                 let note = match flag.support {
                     Support::Honoured => String::new(),
-                    Support::Satisfied(reason) => format!("\n    Accepted: {reason}."),
+                    Support::Accepted(reason) => format!("\n    Accepted: {reason}."),
                     Support::Refused(reason) => format!("\n    Refused: {reason}."),
                 };
                 text.push_str(&format!(

@@ -77,7 +77,7 @@ impl Settings {
                 !value.is_empty() && flag.name != VERSION_FLAG && !seen.contains_key(flag.name)
             };
             if let Some(flag) = table.find(&flag).filter(is_applicable) {
-                settings.set(flag, &table.variable(flag.name), value, &mut errors);
+                settings.set(flag, &table.env_var_name(flag.name), value, &mut errors);
             }
         }
         if errors.is_empty() { Ok(settings) } else { Err(errors) }

@@ -180,7 +180,7 @@ impl HttpsTransport {
     fn with_connector(connector: Reloading<Connector>, config: HttpsConfig) -> Result<Self, Error> {
         let servers = Servers::parse(&config.servers)?;
         let pool = Pool::new(
-            connector.now(),
+            connector.current(),
             current_certificate(config.identity.as_ref()),
             Executor::default(),
         );
@@ -209,7 +209,7 @@ impl HttpsTransport {
             .skip_dead(|host| host.parse().is_ok_and(|address| addresses.contains(&address)))
         {
             let fresh = Pool::new(
-                self.connector.now(),
+                self.connector.current(),
                 current_certificate(self.identity.as_ref()),
                 Executor::default(),
             );
@@ -220,7 +220,7 @@ impl HttpsTransport {
     /// Returns the pool, after replacing it if the client certificate or the CAs have changed.
     fn current_pool(&self) -> Arc<Pool> {
         let mut pool = self.pool.lock();
-        let connector = self.connector.now();
+        let connector = self.connector.current();
         let certificate = current_certificate(self.identity.as_ref());
         let is_renewed = certificate.as_ref().map(|new| &new.cert)
             != pool.certificate.as_ref().map(|old| &old.cert);

@@ -3,7 +3,7 @@
 use std::{sync::LazyLock, time::Duration};
 
 use jiff::Timestamp;
-use kontiki_metrics::{BareCounter, doubling, histograms};
+use kontiki_metrics::{BareCounter, doubling_histogram, histogram_family};
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
@@ -39,7 +39,7 @@ struct Metrics {
 
 static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::default);
 static DURATIONS: LazyLock<Family<Label, Histogram>> =
-    LazyLock::new(|| histograms(|| doubling(0.001, 15)));
+    LazyLock::new(|| histogram_family(|| doubling_histogram(0.001, 15)));
 
 /// Adds the autoscaler's metrics to a registry.
 pub fn register(registry: &mut Registry) {

@@ -38,7 +38,7 @@ pub(crate) async fn check_removal(client: &Client, node: Option<&str>) -> Result
     }
     // A machine whose Node was deleted cannot be distinguished from one that never registered.
     let nodes = client.list::<Value>(NODES, "", &ListParams::default()).await?.items;
-    for volume in list(client).await?.iter().filter_map(NodeVolume::of) {
+    for volume in list(client).await?.iter().filter_map(NodeVolume::from_persistent_volume) {
         if !nodes
             .iter()
             .any(|node| volume.placement.includes(meta::name(node), &node["metadata"]["labels"]))

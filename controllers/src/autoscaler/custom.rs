@@ -133,7 +133,7 @@ pub fn error_prefix(metric: &Metric) -> String {
 
 /// Formats a metric selector as upstream's messages do.
 fn format_selector(selector: Option<&Value>) -> String {
-    selector.map_or_else(|| "nil".to_owned(), kontiki_api::selector::quoted)
+    selector.map_or_else(|| "nil".to_owned(), kontiki_api::selector::to_go_string)
 }
 
 /// `Pods` metric: per-pod values, averaged like resource usage.

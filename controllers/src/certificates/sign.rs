@@ -64,7 +64,7 @@ impl Signers {
             .kubelet_serving
             .as_ref()
             .filter(|_| csr.spec.signer_name == request::KUBELET_SERVING_SIGNER);
-        specific.or(self.cluster.as_ref()).map(|signer| signer.now())
+        specific.or(self.cluster.as_ref()).map(|signer| signer.current())
     }
 }
 
@@ -455,7 +455,7 @@ mod tests {
             assert!(
                 Arc::ptr_eq(
                     &signers.for_csr(&Csr::decode(&openssl_csr(name, &[]))).unwrap(),
-                    &expected.now()
+                    &expected.current()
                 ),
                 "{name}"
             );

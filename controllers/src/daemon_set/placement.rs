@@ -54,7 +54,11 @@ impl Placement {
             default_tolerations(host_network).map(|(key, effect)| Toleration::exists(key, effect)),
         );
         let node_name = node_name.filter(|name| !name.is_empty());
-        Self { node_name, affinity: RequiredNodeAffinity::of(&template["spec"]), tolerations }
+        Self {
+            node_name,
+            affinity: RequiredNodeAffinity::from_pod_spec(&template["spec"]),
+            tolerations,
+        }
     }
 
     /// Checks a node against the template's node name, affinity and tolerations.

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use kontiki_client::reflector::ObjectKey;
-use kontiki_metrics::{BareCounter, doubling};
+use kontiki_metrics::{BareCounter, doubling_histogram};
 use parking_lot::Mutex;
 use prometheus_client::{
     metrics::{family::Family, gauge::Gauge, histogram::Histogram},
@@ -15,8 +15,8 @@ use super::plan::{ENDPOINTS_MAX, EndpointGroup, Plan};
 /// The only label of a metric, and its value.
 type Label = [(&'static str, &'static str); 1];
 
-static ADDED: LazyLock<Histogram> = LazyLock::new(|| doubling(2.0, 15));
-static REMOVED: LazyLock<Histogram> = LazyLock::new(|| doubling(2.0, 15));
+static ADDED: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(2.0, 15));
+static REMOVED: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(2.0, 15));
 static CHANGES: LazyLock<Family<Label, BareCounter>> = LazyLock::new(Family::default);
 static SYNCS: LazyLock<Family<Label, BareCounter>> = LazyLock::new(Family::default);
 static ENDPOINTS: LazyLock<Gauge> = LazyLock::new(Gauge::default);

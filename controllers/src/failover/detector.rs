@@ -10,7 +10,7 @@ use std::{
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use super::{REPORT, Report, is_marked};
+use super::{REPORT_ANNOTATION, Report, is_marked};
 use crate::{
     model::{ConditionStatus, condition_type},
     node_lifecycle::Node,
@@ -81,7 +81,7 @@ pub struct FailureDetector(BTreeMap<String, Suspect>);
 pub fn parse_report(node: &Node) -> Option<Report> {
     node.condition(condition_type::READY)
         .filter(|ready| ready.status != ConditionStatus::Unknown)?;
-    serde_json::from_str(node.metadata.annotations.get(REPORT)?).ok()
+    serde_json::from_str(node.metadata.annotations.get(REPORT_ANNOTATION)?).ok()
 }
 
 /// The nodes to probe: every node that is reported or marked as unreachable, and the peers that
@@ -229,8 +229,7 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::default();
         let node = |(name, (report, _)): (usize, &(&Value, ProbeResult))| {
-            let metadata =
-                json!({ "name": name.to_string(), "annotations": { REPORT: report.to_string() } });
+            let metadata = json!({ "name": name.to_string(), "annotations": { REPORT_ANNOTATION: report.to_string() } });
             let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
             serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap()
         };

@@ -46,12 +46,10 @@ context!(Context reads nodes, leases, pods, replica_sets, replication_controller
 
 /// The Node annotation with an agent's [`Report`], as JSON. A node without it does not detect
 /// failures.
-#[deprecated(note = "REPORT=>REPORT_ANNOTATION")]
-pub const REPORT: &str = "kontiki.io/silent-peers";
+pub const REPORT_ANNOTATION: &str = "kontiki.io/silent-peers";
 /// Type of the condition set on a lost Node. On recovery, the condition is removed rather than set
 /// to False.
-#[deprecated(note = "CONDITION=>UNREACHABLE_CONDITION")]
-pub const CONDITION: &str = "Unreachable";
+pub const UNREACHABLE_CONDITION: &str = "Unreachable";
 /// Taint that keeps replacement pods off a lost node, which remains Ready until its Lease expires.
 const TAINT: &str = "kontiki.io/unreachable";
 
@@ -72,7 +70,7 @@ fn is_tainted(node: &Node) -> bool {
 }
 
 fn is_marked(node: &Node) -> bool {
-    is_tainted(node) || node.condition(CONDITION).is_some()
+    is_tainted(node) || node.condition(UNREACHABLE_CONDITION).is_some()
 }
 
 /// Starts the controller. It is idle while no node is reported or marked.
@@ -158,8 +156,12 @@ impl Failover {
         if is_tainted(node) {
             self.set_taint(node, None).await?;
         }
-        if node.condition(CONDITION).is_some() {
-            self.patch_condition(node, json!({ "type": CONDITION, "$patch": "delete" })).await?;
+        if node.condition(UNREACHABLE_CONDITION).is_some() {
+            self.patch_condition(
+                node,
+                json!({ "type": UNREACHABLE_CONDITION, "$patch": "delete" }),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -182,11 +184,11 @@ impl Failover {
             )
             .await?;
         }
-        if node.condition(CONDITION).is_none() {
+        if node.condition(UNREACHABLE_CONDITION).is_none() {
             let reason = "NodeUnreachable";
             let message = "neither its peers nor the controllers reach it";
             let condition = json!({
-                "type": CONDITION,
+                "type": UNREACHABLE_CONDITION,
                 "status": "True",
                 "reason": reason,
                 "message": message,

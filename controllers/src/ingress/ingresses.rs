@@ -127,12 +127,12 @@ impl Compiler<'_> {
         // As an ordinary Ingress, it could receive all of the host's requests.
         if self.annotations.is_canary {
             let rule_claims =
-                spec.rules.iter().map(|rule| Claim::of_route(HTTP_PORT, &host(&rule.host)));
+                spec.rules.iter().map(|rule| Claim::for_route(HTTP_PORT, &host(&rule.host)));
             let tls_claims = spec
                 .tls
                 .iter()
                 .flat_map(|tls| &tls.hosts)
-                .map(|name| Claim::of_certificate(HTTPS_PORT, &host(name)));
+                .map(|name| Claim::for_certificate(HTTPS_PORT, &host(name)));
             rule_claims
                 .chain(tls_claims)
                 .for_each(|claim| self.plan.keep_if_owned(self.view, &claim, None));
@@ -205,7 +205,7 @@ impl Compiler<'_> {
         self.plan.reserve(&hosts)?;
         self.tls_hosts.extend_from_slice(&hosts);
         let names_rule_host = hosts.iter().any(|host| matches!(host, Host::Exact(_)));
-        hosts.retain(|host| match Claim::of_certificate(HTTPS_PORT, host) {
+        hosts.retain(|host| match Claim::for_certificate(HTTPS_PORT, host) {
             // A copy of another namespace's wildcard certificate serves the Ingress's own hosts,
             // which is no conflict.
             claim @ Claim::WildcardCertificate(_) if names_rule_host => {
@@ -265,7 +265,7 @@ impl Compiler<'_> {
         let narrower = self.tls_hosts.iter().filter(|tls_hosts| covers(host, tls_hosts));
         let names: BTreeSet<_> = narrower.chain([host]).cloned().collect();
         for name in &names {
-            if !self.acquire(Claim::of_route(HTTP_PORT, name)) {
+            if !self.acquire(Claim::for_route(HTTP_PORT, name)) {
                 continue;
             }
             let mut has_tls = self.tls_hosts.contains(name);
@@ -277,7 +277,7 @@ impl Compiler<'_> {
             ) {
                 Some(owner) if owner.namespace == self.plan.metadata.namespace => {
                     has_tls = true;
-                    if self.acquire(Claim::of_route(HTTPS_PORT, name)) {
+                    if self.acquire(Claim::for_route(HTTPS_PORT, name)) {
                         self.plan.add_route(
                             self.view,
                             Route { port: HTTPS_PORT, host: name.clone(), ..route.clone() },

@@ -161,7 +161,9 @@ impl View<'_> {
             foreign_holders.iter().filter(|holder| holder.holding.role.is_owning()).collect();
         let is_owner = |holder: &Arc<Holder>| match &holder.holding.role {
             Role::Owner => true,
-            Role::Guest { of } => owners.iter().all(|owner| owner.source.namespace != *of),
+            Role::Guest { owner_namespace: of } => {
+                owners.iter().all(|owner| owner.source.namespace != *of)
+            }
             Role::Delegate | Role::Dependent => false,
         };
         if own_holders.iter().any(is_owner) {

@@ -38,9 +38,9 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
         let attached = attach(view, &gateway, kind, route, parent);
         let mut claim_errors = Vec::new();
         for (listener, host) in attached.iter().flatten() {
-            let claim = Claim::of_route(listener.port, host);
+            let claim = Claim::for_route(listener.port, host);
             let attachment =
-                Attachment { namespace, claim: Claim::of_route(listener.port, &listener.host()) };
+                Attachment { namespace, claim: Claim::for_route(listener.port, &listener.host()) };
             if plan.ok_or_warn(listener_serves_host(view, api, &gateway, listener, host))
                 != Some(true)
             {

@@ -87,7 +87,7 @@ fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
     for route in &shard.routes {
         if !route.is_boundary() {
             claims
-                .entry(Claim::of_route(route.port, &route.host))
+                .entry(Claim::for_route(route.port, &route.host))
                 .or_default()
                 .push(match_key(route));
         } else if shard.source.kind == "Gateway" && route.host != Host::Any {
@@ -97,7 +97,7 @@ fn inferred_claims(shard: &Shard) -> BTreeMap<Claim, Vec<String>> {
     for certificate in &shard.certificates {
         for host in &certificate.hosts {
             claims
-                .entry(Claim::of_certificate(certificate.port, host))
+                .entry(Claim::for_certificate(certificate.port, host))
                 .or_default()
                 .push(server_name_key(certificate.port, host));
         }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kontiki_api::{
-    kinds::gang::{JOB_ANNOTATION, job_minimum},
+    kinds::gang::{JOB_ANNOTATION, parse_job_min_count},
     resources::POD_GROUPS,
 };
 use kontiki_client::{DeleteOptions, Error, events::EventType};
@@ -30,7 +30,7 @@ struct PodGroupSpec {
 }
 
 fn requested_minimum(job: &Job) -> Option<i64> {
-    job_minimum(job.metadata.annotations.get(JOB_ANNOTATION)?)
+    parse_job_min_count(job.metadata.annotations.get(JOB_ANNOTATION)?)
 }
 
 /// The name of a Job's PodGroup. The UID separates it from the pods of an earlier Job of the same

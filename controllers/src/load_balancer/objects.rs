@@ -191,7 +191,7 @@ impl From<NodeFields> for Node {
         };
         Self {
             is_ready: is_true(condition_type::READY)
-                && !is_true(failover::CONDITION)
+                && !is_true(failover::UNREACHABLE_CONDITION)
                 && !metadata.is_terminating(),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
             addresses: candidates()

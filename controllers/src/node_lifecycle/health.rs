@@ -145,7 +145,12 @@ pub fn desired_taints(node: &Node, eviction: Eviction, now: Timestamp) -> Option
     let mut taints: Vec<_> =
         node.spec.taints.iter().filter(|taint| !is_managed(taint)).cloned().collect();
     for taint in desired {
-        let existing = node.spec.taints.iter().find(|existing| existing.is_like(&taint)).cloned();
+        let existing = node
+            .spec
+            .taints
+            .iter()
+            .find(|existing| existing.has_same_key_and_effect(&taint))
+            .cloned();
         taints.push(
             existing.unwrap_or(Taint { time_added: Some(truncate_to_seconds(now)), ..taint }),
         );

@@ -27,7 +27,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-pub use self::zones::Rates;
+pub use self::zones::EvictionRates;
 use self::{
     health::{Eviction, Heartbeat},
     zones::EvictionLimiter,
@@ -144,7 +144,7 @@ impl Node {
         let unready = self
             .condition(condition_type::READY)
             .is_none_or(|ready| ready.status != ConditionStatus::True);
-        (unready || self.condition(crate::failover::CONDITION).is_some())
+        (unready || self.condition(crate::failover::UNREACHABLE_CONDITION).is_some())
             && self.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE)
     }
 }

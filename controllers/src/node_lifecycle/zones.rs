@@ -20,8 +20,7 @@ use crate::model::{ConditionStatus, condition_type};
 
 /// Node eviction rate limits, named after kube-controller-manager's flags.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[deprecated(note = "Rates=>EvictionRates")]
-pub struct Rates {
+pub struct EvictionRates {
     /// Nodes per second in a healthy zone; 0 disables eviction.
     pub node_eviction_rate: f64,
     /// Nodes per second in a large unhealthy zone.
@@ -32,7 +31,7 @@ pub struct Rates {
     pub large_cluster_size_threshold: usize,
 }
 
-impl Default for Rates {
+impl Default for EvictionRates {
     fn default() -> Self {
         Self {
             node_eviction_rate: 0.1,
@@ -75,7 +74,7 @@ impl ZoneCounts {
 
     /// Minimum interval between node evictions; `None` if eviction is stopped.
     #[allow(clippy::cast_precision_loss)] // Node counts are far below 2^52.
-    fn eviction_interval(self, rates: &Rates) -> Option<SignedDuration> {
+    fn eviction_interval(self, rates: &EvictionRates) -> Option<SignedDuration> {
         let is_unhealthy = self.unready > 2
             && self.unready as f64 >= self.nodes as f64 * rates.unhealthy_zone_threshold;
         match (self.is_fully_unready(), is_unhealthy) {
@@ -140,7 +139,7 @@ impl EvictionLimiter {
     /// evictions in progress stop too.
     pub fn eviction(
         &mut self,
-        rates: &Rates,
+        rates: &EvictionRates,
         node: &Node,
         list_nodes: impl FnOnce() -> Vec<Arc<Node>>,
         now: Timestamp,
@@ -164,7 +163,7 @@ impl EvictionLimiter {
     }
 
     /// Returns whether the rate limit of the node's zone allows an eviction, and records it if so.
-    pub fn try_acquire(&mut self, rates: &Rates, node: &Node, now: Timestamp) -> bool {
+    pub fn try_acquire(&mut self, rates: &EvictionRates, node: &Node, now: Timestamp) -> bool {
         let name = zone(node);
         let Some(eviction_interval) =
             self.snapshot.zones.get(&name).copied().unwrap_or_default().eviction_interval(rates)
@@ -210,7 +209,12 @@ mod tests {
 
     /// Returns the eviction decision for the last node in `nodes`.
     fn eviction(limiter: &mut EvictionLimiter, nodes: &[Arc<Node>], second: i64) -> Eviction {
-        limiter.eviction(&Rates::default(), nodes.last().unwrap(), || nodes.to_vec(), at(second))
+        limiter.eviction(
+            &EvictionRates::default(),
+            nodes.last().unwrap(),
+            || nodes.to_vec(),
+            at(second),
+        )
     }
 
     #[test]
@@ -245,7 +249,7 @@ mod tests {
             Eviction::Start,
             "two unready nodes out of four do not make the zone unhealthy"
         );
-        let rates = Rates { node_eviction_rate: 0.0, ..Rates::default() };
+        let rates = EvictionRates { node_eviction_rate: 0.0, ..EvictionRates::default() };
         let disabled = EvictionLimiter::default().eviction(
             &rates,
             &partly_unready[4],
@@ -260,7 +264,7 @@ mod tests {
         let mut limiter = EvictionLimiter::default();
         assert_eq!(eviction(&mut limiter, &nodes("a", 1, 1), 9), Eviction::Start);
         let both = nodes("a", 0, 2);
-        let first = limiter.eviction(&Rates::default(), &both[0], || both.clone(), at(9));
+        let first = limiter.eviction(&EvictionRates::default(), &both[0], || both.clone(), at(9));
         assert_eq!(first, Eviction::Stop, "a newly unready node invalidates the cached counts");
         assert_eq!(eviction(&mut limiter, &both, 10), Eviction::Stop);
     }
@@ -275,7 +279,12 @@ mod tests {
                 counted += 1;
                 partly_unready.clone()
             };
-            limiter.eviction(&Rates::default(), &partly_unready[node], list_nodes, at(second));
+            limiter.eviction(
+                &EvictionRates::default(),
+                &partly_unready[node],
+                list_nodes,
+                at(second),
+            );
         }
         assert_eq!(counted, 2);
     }

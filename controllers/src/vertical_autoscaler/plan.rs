@@ -190,7 +190,7 @@ impl Pod {
     }
 
     fn status_of(&self, size: &Size) -> Option<&ContainerStatus> {
-        let name = &self.spec.containers[size.container].name;
+        let name = &self.spec.containers[size.container_index].name;
         self.status.container_statuses.iter().find(|status| status.name == *name)
     }
 
@@ -206,7 +206,7 @@ impl Pod {
     }
 
     fn restarts_for(&self, size: &Size) -> bool {
-        let policies = &self.spec.containers[size.container].resize_policy;
+        let policies = &self.spec.containers[size.container_index].resize_policy;
 
         size.current != Some(size.request)
             && policies.iter().any(|policy| {
@@ -256,9 +256,9 @@ impl Pod {
         };
         (0..self.spec.containers.len()).any(|container| {
             requirements.iter().all(|requirement| {
-                sizes
-                    .iter()
-                    .any(|size| size.container == container && is_satisfied(requirement, size))
+                sizes.iter().any(|size| {
+                    size.container_index == container && is_satisfied(requirement, size)
+                })
             })
         })
     }

@@ -127,7 +127,8 @@ async fn controlled_pods(
     let autoscalers = controller.autoscalers.in_namespace(&metadata.namespace);
     live_pods.retain(|pod| {
         let owners = pods::owners(context, &pod.metadata);
-        let Some(controlling) = target::controlling(autoscalers.iter().map(Arc::as_ref), &owners)
+        let Some(controlling) =
+            target::find_controlling_autoscaler(autoscalers.iter().map(Arc::as_ref), &owners)
         else {
             return false;
         };

@@ -17,20 +17,20 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use kontiki_backoff::Exponential;
 use kontiki_client::{Client, https::HttpsTransport};
-use kontiki_host::files::{PUBLIC, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
 use kontiki_node::{agent, client, files, sleep_with_jitter};
-use kontiki_pki::Pair;
+use kontiki_pki::CertificateKeyPair;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use crate::{
     ca_rotation,
     certificates::{self, Validity},
-    join_client::{self, CallError, Join, ServerUrl},
+    join_client::{self, CallError, JoinConfig, ServerUrl},
     machine,
-    protocol::{self, Info, IssuedCertificate, NodeIdentity, Role},
+    protocol::{self, ClusterInfo, IssuedCertificate, NodeIdentity, Role},
     routes::is_listening,
-    settings::{Requested, Settings},
+    settings::{RequestedSettings, Settings},
     state::{self, Phase, State, StateFile},
     tasks::firewall,
 };
@@ -59,10 +59,9 @@ pub struct Options {
     /// The kubelet's port, which must be free.
     pub kubelet_port: u16,
     /// The server and the token.
-    pub join: Join,
+    pub join: JoinConfig,
     /// Cluster-wide settings that flags specify.
-    #[deprecated(note = "requested=>requested_settings")]
-    pub requested: Requested,
+    pub requested_settings: RequestedSettings,
 }
 
 impl Options {
@@ -86,7 +85,7 @@ pub struct Identity {
     /// The cluster's CA certificate.
     pub ca: PathBuf,
     /// The node's certificate.
-    pub certificate: files::Pair,
+    pub certificate: files::CertKeyPaths,
     /// Service address of the cluster DNS.
     pub cluster_dns: Ipv4Addr,
     /// The cluster's pod CIDRs.
@@ -124,8 +123,7 @@ pub enum Exit {
 }
 
 /// An agent that has a certificate.
-#[deprecated(note = "Enrolled=>EnrolledAgent")]
-pub struct Enrolled {
+pub struct EnrolledAgent {
     options: Options,
     pki: PathBuf,
     state: StateFile,
@@ -144,7 +142,7 @@ pub struct Enrolled {
 }
 
 /// Joins the cluster at the first start. A later start contacts no server.
-pub async fn enroll(options: Options) -> Result<Enrolled> {
+pub async fn enroll(options: Options) -> Result<EnrolledAgent> {
     machine::check_can_run_pods()?;
     let lock = machine::lock_directory(&options.data_dir)?;
     machine::check_ports(&[(Ipv4Addr::UNSPECIFIED.into(), options.kubelet_port, "kubelet")])?;
@@ -161,7 +159,7 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
     let state = match stored {
         Some(state) => {
             state.check_name(options.name.as_deref())?;
-            state.settings.check(&options.requested)?;
+            state.settings.check(&options.requested_settings)?;
             options.join.check_same_cluster(
                 &files::read_text(&pki.join("ca.crt"))?,
                 &options.data_dir,
@@ -169,10 +167,12 @@ pub async fn enroll(options: Options) -> Result<Enrolled> {
             )?;
             state
         }
-        None => join(&options, &pki, machine::name(options.name.as_deref())?, &addresses).await?,
+        None => {
+            join(&options, &pki, machine::node_name(options.name.as_deref())?, &addresses).await?
+        }
     };
     crate::install::update_mount_dependency(Role::Agent);
-    Ok(Enrolled {
+    Ok(EnrolledAgent {
         state: StateFile::save(&options.data_dir, state)?,
         options,
         pki,
@@ -211,11 +211,11 @@ async fn join(
 ) -> Result<State> {
     let (node, key) = new_certificate_request(options, name.clone(), addresses)?;
     let (_, info, response) =
-        options.join.send(Role::Agent, node, options.requested.clone()).await?;
+        options.join.send(Role::Agent, node, options.requested_settings.clone()).await?;
     let IssuedCertificate { certificate, rotation } =
         response.issued.context("the server issued no certificate")?;
-    write_atomically(&pki.join("ca.crt"), info.ca.as_bytes(), PUBLIC)?;
-    certificates::write(pki, KUBELET_CERTIFICATE, &Pair { certificate, key })?;
+    write_atomically(&pki.join("ca.crt"), info.ca.as_bytes(), PUBLIC_FILE_MODE)?;
+    certificates::write(pki, KUBELET_CERTIFICATE, &CertificateKeyPair { certificate, key })?;
     let mut state = State::new(name, addresses.to_vec(), response.settings, Phase::Member);
     state.servers = info.servers;
     state.epoch = info.epoch;
@@ -224,7 +224,7 @@ async fn join(
     Ok(state)
 }
 
-impl Enrolled {
+impl EnrolledAgent {
     /// The node's identity, for [`agent::Options`].
     pub fn identity(&self) -> Result<Identity> {
         let mut state = self.state.get();
@@ -337,7 +337,7 @@ impl Enrolled {
                 {
                     self.is_unauthorized.store(true, Ordering::Relaxed);
                 }
-                let Some(info) = serde_json::from_slice::<Option<Info>>(&response?)? else {
+                let Some(info) = serde_json::from_slice::<Option<ClusterInfo>>(&response?)? else {
                     return Ok(LONG_POLL_DELAY);
                 };
                 known_digest.clone_from(&info.digest);
@@ -374,7 +374,7 @@ impl Enrolled {
     /// Stores a server's cluster info, unless it is from an older epoch.
     fn apply_cluster_info(
         &self,
-        info: Info,
+        info: ClusterInfo,
         rotation: &watch::Sender<Option<String>>,
     ) -> Result<()> {
         let is_current = info.epoch >= self.state.get().epoch;
@@ -400,7 +400,7 @@ impl Enrolled {
     async fn check_join_url(&self, rotation: &watch::Sender<Option<String>>) -> Result<bool> {
         let tls = join_client::tls_config_with_ca(&files::read_text(&self.pki.join("ca.crt"))?)?;
         self.apply_cluster_info(
-            join_client::info(&self.options.join.server, &tls).await?,
+            join_client::fetch_info(&self.options.join.server, &tls).await?,
             rotation,
         )?;
         Ok(!self.can_reach_any_server().await)
@@ -461,7 +461,7 @@ impl Enrolled {
                 };
                 if let Some(error) = &error {
                     tracing::warn!("cannot renew the node's certificate: {error}");
-                    kontiki_kubelet::metrics::renewal_failed();
+                    kontiki_kubelet::metrics::count_renewal_failure();
                 }
                 failure.send_replace(error);
             }
@@ -487,7 +487,7 @@ impl Enrolled {
                     certificates::write(
                         &self.pki,
                         KUBELET_CERTIFICATE,
-                        &Pair { certificate, key },
+                        &CertificateKeyPair { certificate, key },
                     )?;
                     rotation
                 }

@@ -10,9 +10,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use jiff::{SignedDuration, Timestamp};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_node::files::{self, read};
-use kontiki_pki::{Authority, Leaf, Pair};
+use kontiki_pki::{CertificateAuthority, CertificateKeyPair, LeafSubject};
 
 /// How far the clocks of two machines may differ. Certificates are backdated by this much.
 pub const CLOCK_SKEW_MAX: SignedDuration = SignedDuration::from_mins(5);
@@ -56,14 +56,23 @@ impl Validity {
     }
 
     /// Signs a certificate with this validity for a public key.
-    pub fn issue(self, ca: &Authority, leaf: &Leaf<'_>, public_key_pem: &str) -> Result<String> {
+    pub fn issue(
+        self,
+        ca: &CertificateAuthority,
+        leaf: &LeafSubject<'_>,
+        public_key_pem: &str,
+    ) -> Result<String> {
         ca.issue(leaf, public_key_pem, self.not_before.into(), self.not_after.into())
     }
 
     /// Signs a certificate with this validity for a new key.
-    pub fn sign(self, ca: &Authority, leaf: &Leaf<'_>) -> Result<Pair> {
+    pub fn sign(
+        self,
+        ca: &CertificateAuthority,
+        leaf: &LeafSubject<'_>,
+    ) -> Result<CertificateKeyPair> {
         let (key, public_key) = generate_key()?;
-        Ok(Pair { certificate: self.issue(ca, leaf, &public_key)?, key })
+        Ok(CertificateKeyPair { certificate: self.issue(ca, leaf, &public_key)?, key })
     }
 }
 
@@ -74,8 +83,8 @@ pub fn generate_key() -> Result<(String, String)> {
 }
 
 /// A node's certificate. API servers reach a kubelet by its address, so it has no DNS names.
-pub fn node_leaf<'a>(user: &'a str, addresses: &'a [IpAddr]) -> Leaf<'a> {
-    Leaf { common_name: user, organizations: &["system:nodes"], dns_names: &[], addresses }
+pub fn node_leaf<'a>(user: &'a str, addresses: &'a [IpAddr]) -> LeafSubject<'a> {
+    LeafSubject { common_name: user, organizations: &["system:nodes"], dns_names: &[], addresses }
 }
 
 pub fn node_user(name: &str) -> String {
@@ -87,15 +96,15 @@ pub fn path(pki: &Path, name: &str) -> PathBuf {
 }
 
 /// The certificate and key paths of the leaf `name`.
-pub fn paths(pki: &Path, name: &str) -> files::Pair {
+pub fn paths(pki: &Path, name: &str) -> files::CertKeyPaths {
     (path(pki, name), path(pki, name))
 }
 
-pub fn write(pki: &Path, name: &str, pair: &Pair) -> Result<()> {
+pub fn write(pki: &Path, name: &str, pair: &CertificateKeyPair) -> Result<()> {
     write_atomically(
         &path(pki, name),
         format!("{}{}", pair.certificate, pair.key).as_bytes(),
-        SECRET,
+        SECRET_FILE_MODE,
     )
 }
 

@@ -18,7 +18,7 @@ use crate::{
     certificates,
     records::{self, NodeRecord, Record, TokenRecord},
     revocation::{self, RevocationRecord},
-    server::Running,
+    server::ServerContext,
     token,
 };
 
@@ -87,7 +87,7 @@ fn is_obsolete(expulsion: &Expulsion, oldest_token_revision: i64, now: Timestamp
 
 /// The store revision that created a token; 0 if it is gone. Its resourceVersion would also change
 /// with each re-encryption.
-pub async fn token_revision(context: &Running, id: &str) -> Result<i64> {
+pub async fn token_revision(context: &ServerContext, id: &str) -> Result<i64> {
     let key = Storage::record_key(TokenRecord::KIND, id).map_err(anyhow::Error::msg)?;
     let response =
         context.store.range(RangeRequest { key: key.into(), ..RangeRequest::default() }).await?;
@@ -126,7 +126,7 @@ pub async fn release(client: &Client, name: &str) -> Result<()> {
 
 /// Deletes the revocations of expelled nodes whose certificates have expired, and obsolete
 /// expulsions.
-pub async fn prune(context: &Running, now: Timestamp) -> Result<()> {
+pub async fn prune(context: &ServerContext, now: Timestamp) -> Result<()> {
     let client = &context.client;
     let mut expired = records::list::<Expulsion>(client).await?;
     expired.retain(|expulsion| now.duration_since(expulsion.time) > RETENTION);

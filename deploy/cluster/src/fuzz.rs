@@ -3,7 +3,7 @@
 use std::{path::Path, sync::LazyLock, time::SystemTime};
 
 use anyhow::{Context, Result};
-use kontiki_pki::Authority;
+use kontiki_pki::CertificateAuthority;
 
 use crate::{
     backup::archive, certificates, join_validation, keys, machine, protocol::JoinRequest,
@@ -13,7 +13,8 @@ use crate::{
 /// Decodes and validates a join request as if its token were valid, and signs its key with a
 /// throwaway CA.
 pub fn join(body: &[u8], settings: &Settings) -> Result<()> {
-    static CA: LazyLock<Option<Authority>> = LazyLock::new(|| Authority::generate("fuzz").ok());
+    static CA: LazyLock<Option<CertificateAuthority>> =
+        LazyLock::new(|| CertificateAuthority::generate("fuzz").ok());
     let request: JoinRequest = serde_json::from_slice(body)?;
     let node = &request.node;
     settings.check(&request.settings)?;

@@ -19,8 +19,10 @@ use tokio::{net::TcpStream, time::Instant};
 
 use crate::{
     certificates::CLOCK_SKEW_MAX,
-    protocol::{self, Info, IssuedCertificate, JoinRequest, JoinResponse, NodeIdentity, Role},
-    settings::Requested,
+    protocol::{
+        self, ClusterInfo, IssuedCertificate, JoinRequest, JoinResponse, NodeIdentity, Role,
+    },
+    settings::RequestedSettings,
     token::Token,
 };
 
@@ -95,8 +97,7 @@ impl fmt::Display for ServerUrl {
 
 /// A server to join, and the token to present.
 #[derive(Clone)]
-#[deprecated(note = "Join=>JoinConfig")]
-pub struct Join {
+pub struct JoinConfig {
     /// Any server of the cluster.
     pub server: ServerUrl,
     /// A token for this machine's role, or the reason why none is available. A token is required
@@ -132,7 +133,7 @@ pub(super) enum CallError {
     Failed(String),
 }
 
-impl Join {
+impl JoinConfig {
     /// Fails if the token does not pin `ca`, the CA that this machine stores in `directory`, or one
     /// of its predecessors.
     pub(super) fn check_same_cluster(
@@ -159,16 +160,16 @@ impl Join {
         &self,
         role: Role,
         node: NodeIdentity,
-        settings: Requested,
-    ) -> Result<(&Token, Info, JoinResponse)> {
+        settings: RequestedSettings,
+    ) -> Result<(&Token, ClusterInfo, JoinResponse)> {
         let server = &self.server;
         let token = self.token.as_ref().map_err(|reason| anyhow!("{reason}"))?;
         tracing::info!(%server, name = %node.name, "joining the cluster");
         let join = async {
             // This connection is unverified; the CA in the response is checked against the token's
             // pin.
-            let unverified_tls = tls::config(Trust::Anyone, None).map_err(anyhow::Error::msg)?;
-            let unverified_info: Info =
+            let unverified_tls = tls::config(Trust::Insecure, None).map_err(anyhow::Error::msg)?;
+            let unverified_info: ClusterInfo =
                 retry(|| call(server, &unverified_tls, protocol::INFO, None)).await?;
             ensure!(
                 token.pins(&unverified_info.ca),
@@ -205,12 +206,14 @@ fn check_clock(server: Timestamp, local: Timestamp) -> Result<()> {
 }
 
 pub(super) fn tls_config_with_ca(ca: &str) -> Result<Arc<ClientConfig>> {
-    tls::config(Trust::Authorities(ca.as_bytes()), None)
+    tls::config(Trust::CaBundle(ca.as_bytes()), None)
         .map_err(|error| anyhow!("the cluster's CA: {error}"))
 }
 
-#[deprecated(note = "info=>fetch_info")]
-pub(super) async fn info(server: &ServerUrl, tls: &Arc<ClientConfig>) -> Result<Info, CallError> {
+pub(super) async fn fetch_info(
+    server: &ServerUrl,
+    tls: &Arc<ClientConfig>,
+) -> Result<ClusterInfo, CallError> {
     call(server, tls, protocol::INFO, None).await
 }
 

@@ -4,9 +4,9 @@
 use std::{collections::BTreeMap, path::Path};
 
 use anyhow::{Context, Result};
-use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, remove_if_exists, write_atomically};
 use kontiki_node::files::read_text;
-use kontiki_pki::Authority;
+use kontiki_pki::CertificateAuthority;
 
 /// The CA that signs API server and user certificates. It is the only CA that clients trust.
 pub const CA: &str = "ca";
@@ -51,9 +51,8 @@ const FILES: [&str; 10] = [
 const OPTIONAL_FILES: [&str; 2] = [SERVICE_ACCOUNT_PUBLIC, FORMER_PINS];
 
 /// The permissions of the file `name`.
-#[deprecated(note = "mode=>file_mode")]
-pub fn mode(name: &str) -> u32 {
-    if name.ends_with(".crt") { PUBLIC } else { SECRET }
+pub fn file_mode(name: &str) -> u32 {
+    if name.ends_with(".crt") { PUBLIC_FILE_MODE } else { SECRET_FILE_MODE }
 }
 
 /// The certificate that signs, of a CA's bundle.
@@ -62,8 +61,8 @@ pub fn first_certificate(bundle: &str) -> &str {
 }
 
 /// The CA that signs the API's certificate.
-pub fn serving_ca(pki: &Path) -> Result<Authority> {
-    Authority::read(
+pub fn serving_ca(pki: &Path) -> Result<CertificateAuthority> {
+    CertificateAuthority::read(
         pki,
         if pki.join(format!("{SERVING_CA}.key")).exists() { SERVING_CA } else { CA },
     )
@@ -72,20 +71,20 @@ pub fn serving_ca(pki: &Path) -> Result<Authority> {
 /// Creates the keys that `pki` lacks.
 pub fn generate(pki: &Path) -> Result<()> {
     for (name, common_name) in CA_NAMES {
-        Authority::read_or_generate(pki, name, common_name)?;
+        CertificateAuthority::read_or_generate(pki, name, common_name)?;
     }
     if !pki.join(SERVICE_ACCOUNT_KEY).exists() {
         write_atomically(
             &pki.join(SERVICE_ACCOUNT_KEY),
             kontiki_pki::service_account_key()?.private_key.as_bytes(),
-            SECRET,
+            SECRET_FILE_MODE,
         )?;
     }
     if !pki.join(ENCRYPTION).exists() {
         write_atomically(
             &pki.join(ENCRYPTION),
             kontiki_pki::encryption_configuration()?.as_bytes(),
-            SECRET,
+            SECRET_FILE_MODE,
         )?;
     }
     Ok(())
@@ -94,7 +93,7 @@ pub fn generate(pki: &Path) -> Result<()> {
 /// Replaces the store's CA, so that former members cannot connect to this server's store.
 pub fn replace_store_ca(pki: &Path) -> Result<()> {
     remove_if_exists(&pki.join("store-ca.key"))?;
-    Authority::read_or_generate(pki, STORE_CA, "kontiki-store").map(drop)
+    CertificateAuthority::read_or_generate(pki, STORE_CA, "kontiki-store").map(drop)
 }
 
 /// The keys as one JSON object, from file name to contents.
@@ -124,7 +123,7 @@ pub fn import(pki: &Path, bundle: &[u8]) -> Result<()> {
     {
         let contents =
             files.get(name).with_context(|| format!("the cluster's keys lack {name}"))?;
-        write_atomically(&pki.join(name), contents.as_bytes(), mode(name))?;
+        write_atomically(&pki.join(name), contents.as_bytes(), file_mode(name))?;
     }
     Ok(())
 }

@@ -18,8 +18,7 @@ const NAME_LENGTH_MAX: usize = 63;
 const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// The requested name, or else the host name in lower case.
-#[deprecated(note = "name=>node_name")]
-pub(super) fn name(requested: Option<&str>) -> Result<String> {
+pub(super) fn node_name(requested: Option<&str>) -> Result<String> {
     let name = match requested {
         Some(name) => name.to_owned(),
         None => nix::unistd::gethostname()
@@ -105,7 +104,7 @@ pub(super) fn check_ports(ports: &[(IpAddr, u16, &str)]) -> Result<()> {
 /// Creates a private data directory and locks it for as long as the returned file is open.
 pub(super) fn lock_directory(directory: &Path) -> Result<File> {
     create_directory(directory)?;
-    kontiki_node::files::restrict(directory);
+    kontiki_node::files::restrict_to_owner(directory);
     let path = directory.join("node.lock");
     let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
     match file.try_lock() {

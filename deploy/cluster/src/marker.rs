@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
-use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, remove_if_exists, write_atomically};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -84,7 +84,7 @@ impl Marker {
         let contents = serde_json::to_vec_pretty(&self.contents)?;
         let mut result = Ok(());
         for path in self.paths() {
-            result = write_atomically(&path, &contents, PUBLIC);
+            result = write_atomically(&path, &contents, PUBLIC_FILE_MODE);
             if result.is_ok() {
                 break;
             }

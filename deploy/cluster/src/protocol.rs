@@ -111,8 +111,7 @@ impl FromStr for Role {
 
 /// Public cluster information from one server's local state. Available without a quorum.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[deprecated(note = "Info=>ClusterInfo")]
-pub struct Info {
+pub struct ClusterInfo {
     /// The CA certificate, PEM.
     pub ca: String,
     /// The server's clock.
@@ -159,7 +158,7 @@ pub struct JoinRequest {
     /// The joining node.
     pub node: NodeIdentity,
     /// Cluster-wide settings that the node's flags specify; they must match the cluster's.
-    pub settings: super::settings::Requested,
+    pub settings: super::settings::RequestedSettings,
 }
 
 /// An accepted [`JoinRequest`].
@@ -215,8 +214,7 @@ pub struct KeyRotation {
     pub progress: Option<(u64, u64)>,
     /// An error that blocks the rewrite until the operator resolves it.
     #[serde(rename = "obstacle")]
-    #[deprecated(note = "obstacle=>blocking_error")]
-    pub obstacle: Option<String>,
+    pub blocking_error: Option<String>,
 }
 
 /// A request to add a server to the store as a learner.
@@ -275,8 +273,7 @@ pub struct ServerStatus {
     pub backups: Option<backup::Status>,
     /// A warning, if the server's disk is nearly full.
     #[serde(rename = "full_disk")]
-    #[deprecated(note = "full_disk=>disk_warning")]
-    pub full_disk: Option<String>,
+    pub disk_warning: Option<String>,
     /// False for a version that accepts revoked certificates.
     #[serde(default)]
     pub enforces_revocations: bool,

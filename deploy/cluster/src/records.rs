@@ -105,8 +105,7 @@ impl Record for RotationRequest {
 }
 
 /// The ID of the latest [`RotationRequest`]; empty if there was none.
-#[deprecated(note = "rotation=>read_rotation_id")]
-pub async fn rotation(client: &Client) -> Result<String> {
+pub async fn read_rotation_id(client: &Client) -> Result<String> {
     Ok(get::<RotationRequest>(client, "certificates")
         .await?
         .map(|(rotation, _)| rotation.id)

@@ -24,7 +24,7 @@ use crate::{
     protocol::Member,
     records::{self, NodeRecord},
     routes,
-    server::Running,
+    server::ServerContext,
 };
 
 /// Followed by `MEMBER_ID/ATTEMPT`. Each attempt has its own key, so that a refused one does not
@@ -46,8 +46,7 @@ pub struct Removal {
 
 impl Removal {
     /// Stores the removal, and returns the key for [`cancel_attempt`].
-    #[deprecated(note = "begin=>record")]
-    pub async fn begin(&self, store: &dyn Kv) -> Result<String> {
+    pub async fn record(&self, store: &dyn Kv) -> Result<String> {
         let key = format!("{PENDING_PREFIX}{:x}/{:x}", self.member.id, rand::random::<u64>());
         match write(store, &key, serde_json::to_vec(self)?).await {
             // Removing a member may be the repair for a store that refuses writes. The command can
@@ -58,7 +57,7 @@ impl Removal {
     }
 
     /// Takes the second step. The member must be gone. Can be repeated.
-    pub async fn complete(&self, context: &Running) -> Result<()> {
+    pub async fn complete(&self, context: &ServerContext) -> Result<()> {
         let Member { id, name, .. } = &self.member;
         // A member that never started has no name, no certificate in use and no Node.
         if !name.is_empty() {
@@ -108,8 +107,7 @@ async fn write(store: &dyn Kv, key: &str, value: Vec<u8>) -> Result<(), Error> {
 }
 
 /// Deletes an attempt that the store has refused.
-#[deprecated(note = "withdraw=>cancel_attempt")]
-pub async fn withdraw(store: &dyn Kv, key: String) {
+pub async fn cancel_attempt(store: &dyn Kv, key: String) {
     // An entry that remains has no effect while its member exists.
     drop(
         store.delete_range(pb::DeleteRangeRequest { key: key.into(), ..Default::default() }).await,
@@ -117,16 +115,14 @@ pub async fn withdraw(store: &dyn Kv, key: String) {
 }
 
 /// The removals whose member is gone, but whose second step is not done.
-#[deprecated(note = "due=>list_due")]
-pub async fn due(context: &Running) -> Result<Vec<Removal>> {
+pub async fn list_due(context: &ServerContext) -> Result<Vec<Removal>> {
     let mut removals = read(&context.store, PENDING_PREFIX).await?;
     let members = context.store.members();
     removals.retain(|removal| members.iter().all(|member| member.id != removal.member.id));
     Ok(removals)
 }
 
-#[deprecated(note = "completed=>list_completed")]
-pub async fn completed(context: &Running) -> Result<Vec<Removal>> {
+pub async fn list_completed(context: &ServerContext) -> Result<Vec<Removal>> {
     read(&context.store, COMPLETED_PREFIX).await
 }
 
@@ -146,13 +142,16 @@ async fn read(store: &dyn Kv, prefix: &'static str) -> Result<Vec<Removal>> {
 }
 
 /// On the leader, completes the removals that were interrupted. Never returns.
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let mut previous: BTreeSet<u64> = BTreeSet::new();
     loop {
         sleep_with_jitter(CHECK_INTERVAL).await;
         // A store that cannot be read is reported as a problem of its own.
-        let removals =
-            if context.is_leader() { due(&context).await.unwrap_or_default() } else { Vec::new() };
+        let removals = if context.is_leader() {
+            list_due(&context).await.unwrap_or_default()
+        } else {
+            Vec::new()
+        };
         let mut problems = Vec::new();
         for removal in &removals {
             if !previous.contains(&removal.member.id) {
@@ -167,7 +166,7 @@ pub async fn run(context: Arc<Running>) {
                 )),
             }
         }
-        context.report("complete the removal of servers", problems);
+        context.report_problems("complete the removal of servers", problems);
         previous = removals.iter().map(|removal| removal.member.id).collect();
     }
 }

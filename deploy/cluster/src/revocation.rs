@@ -46,8 +46,7 @@ pub(crate) struct RevokeRequest {
 
 /// The response to a [`RevokeRequest`].
 #[derive(Serialize, Deserialize)]
-#[deprecated(note = "Revoked=>RevokeResponse")]
-pub struct Revoked {
+pub struct RevokeResponse {
     pub cutoff: Timestamp,
     /// The machines whose version does not enforce revocations.
     pub outdated: Vec<String>,
@@ -113,17 +112,17 @@ pub fn read_saved(directory: &Path) -> Result<Revocations> {
 /// `notBefore` precedes `earliest`.
 pub fn reissue_admin(
     path: &Path,
-    ca: &kontiki_pki::Authority,
+    ca: &kontiki_pki::CertificateAuthority,
     earliest: Timestamp,
-) -> Result<Option<kontiki_pki::Pair>> {
+) -> Result<Option<kontiki_pki::CertificateKeyPair>> {
     let validity = Validity::read_pem_file(path)?;
     (validity.not_before < earliest)
         .then(|| Validity { not_before: earliest, ..validity }.sign(ca, &admin_leaf()))
         .transpose()
 }
 
-fn admin_leaf() -> kontiki_pki::Leaf<'static> {
-    kontiki_pki::Leaf {
+fn admin_leaf() -> kontiki_pki::LeafSubject<'static> {
+    kontiki_pki::LeafSubject {
         common_name: ADMIN_USER,
         organizations: &["system:masters"],
         ..Default::default()
@@ -147,7 +146,7 @@ mod tests {
     #[test]
     fn a_revoked_admin_certificate_is_reissued_once() {
         let directory = tempfile::tempdir().unwrap();
-        let ca = kontiki_pki::Authority::generate("ca").unwrap();
+        let ca = kontiki_pki::CertificateAuthority::generate("ca").unwrap();
         let path = directory.path().join("admin.crt");
         let earliest = Timestamp::from_second(1_800_000_000).unwrap();
         ca.sign(&admin_leaf()).unwrap().write(directory.path(), "admin").unwrap();

@@ -34,8 +34,7 @@ pub struct Settings {
 /// The immutable settings that are set explicitly on the command line. A field is `None` if its
 /// flag is not given.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[deprecated(note = "Requested=>RequestedSettings")]
-pub struct Requested {
+pub struct RequestedSettings {
     /// `--cluster-cidr`.
     pub cluster_cidr: Option<String>,
     /// `--service-cluster-ip-range`.
@@ -67,7 +66,7 @@ impl Settings {
     }
 
     fn service_address(&self, offset: u128) -> Result<Ipv4Addr> {
-        match cidrs(&self.service_cidr).next().and_then(|cidr| cidr.address(offset)) {
+        match cidrs(&self.service_cidr).next().and_then(|cidr| cidr.address_at(offset)) {
             Some(IpAddr::V4(address)) => Ok(address),
             _ => bail!(
                 "--service-cluster-ip-range {}: must start with an IPv4 CIDR of 16 addresses or \
@@ -84,7 +83,7 @@ impl Settings {
             ("--service-cluster-ip-range", &self.service_cidr),
         ] {
             ensure!(
-                cidrs(list).all(|cidr| cidr.place(address).is_none()),
+                cidrs(list).all(|cidr| cidr.offset_of(address).is_none()),
                 "the address {address} is inside {flag} {list}"
             );
         }
@@ -92,7 +91,7 @@ impl Settings {
     }
 
     /// Fails if a flag differs from the cluster's setting.
-    pub fn check(&self, requested: &Requested) -> Result<()> {
+    pub fn check(&self, requested: &RequestedSettings) -> Result<()> {
         fn check_flag<T: PartialEq + std::fmt::Display>(
             flag: &str,
             requested: Option<&T>,
@@ -147,13 +146,16 @@ mod tests {
     fn conflicting_flag_is_named_in_the_error() {
         let settings = example();
         settings
-            .check(&Requested {
+            .check(&RequestedSettings {
                 cluster_dns: Some(Ipv4Addr::new(10, 43, 0, 10)),
-                ..Requested::default()
+                ..RequestedSettings::default()
             })
             .unwrap();
         let error = settings
-            .check(&Requested { cluster_domain: Some("corp".to_owned()), ..Requested::default() })
+            .check(&RequestedSettings {
+                cluster_domain: Some("corp".to_owned()),
+                ..RequestedSettings::default()
+            })
             .unwrap_err();
         assert_eq!(
             error.to_string(),

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -140,7 +140,7 @@ impl StateFile {
 }
 
 fn write(path: &Path, state: &State) -> Result<()> {
-    write_atomically(path, &serde_json::to_vec_pretty(state)?, SECRET)
+    write_atomically(path, &serde_json::to_vec_pretty(state)?, SECRET_FILE_MODE)
 }
 
 /// Reads or creates the machine's [`protocol::NodeIdentity::secret`]. It is stored before it is
@@ -148,7 +148,11 @@ fn write(path: &Path, state: &State) -> Result<()> {
 pub fn node_secret(directory: &Path) -> Result<String> {
     let path = directory.join(SECRET_FILE);
     if !path.exists() {
-        write_atomically(&path, hex::encode(rand::random::<[u8; 32]>()).as_bytes(), SECRET)?;
+        write_atomically(
+            &path,
+            hex::encode(rand::random::<[u8; 32]>()).as_bytes(),
+            SECRET_FILE_MODE,
+        )?;
     }
     kontiki_node::files::read_text(&path)
 }

@@ -158,12 +158,12 @@ pub(super) fn open(key: &str, sealed: &str) -> Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use kontiki_pki::Authority;
+    use kontiki_pki::CertificateAuthority;
 
     use super::*;
 
     fn ca() -> String {
-        Authority::generate("test").unwrap().certificate().to_owned()
+        CertificateAuthority::generate("test").unwrap().certificate().to_owned()
     }
 
     #[test]

@@ -12,8 +12,8 @@ use tokio::{net::TcpStream, time::timeout};
 use crate::{
     join_client::{self, CallError, ServerUrl},
     machine,
-    protocol::Info,
-    server::Enrolled,
+    protocol::ClusterInfo,
+    server::EnrolledServer,
 };
 
 /// Allows for one retransmission of the ARP request or the SYN.
@@ -44,7 +44,7 @@ pub(super) async fn is_in_use(vip: Ipv4Addr, port: u16) -> bool {
     })
 }
 
-pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
+pub(super) async fn probe(server: &EnrolledServer, vip: Ipv4Addr) -> Holder {
     let state = server.state.get();
     if !is_in_use(vip, state.settings.api_port).await {
         return Holder::Absent;
@@ -55,7 +55,7 @@ pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
     };
     match timeout(
         TIMEOUT,
-        join_client::info(&ServerUrl::new(vip.into(), state.settings.api_port), &tls),
+        join_client::fetch_info(&ServerUrl::new(vip.into(), state.settings.api_port), &tls),
     )
     .await
     {
@@ -70,7 +70,7 @@ pub(super) async fn probe(server: &Enrolled, vip: Ipv4Addr) -> Holder {
 
 /// Classifies the VIP holder. With equal epochs the member list decides, because two servers that
 /// were reset separately have the same CA and epoch.
-fn identify(info: &Info, own_epoch: u64, own_address: IpAddr) -> Holder {
+fn identify(info: &ClusterInfo, own_epoch: u64, own_address: IpAddr) -> Holder {
     if info.epoch < own_epoch || info.epoch == own_epoch && info.servers.contains(&own_address) {
         Holder::ThisCluster
     } else {

@@ -6,7 +6,7 @@ use std::{fs, os::unix::fs::MetadataExt};
 use anyhow::{Result, bail, ensure};
 use kontiki_node::{
     container_cgroup,
-    preflight::{self, Missing},
+    preflight::{self, MissingRequirement},
 };
 use nix::unistd::geteuid;
 
@@ -51,8 +51,7 @@ pub fn enter_or_create(paths: &Paths) -> Result<()> {
 
 /// What this machine lacks for the caller to run the cluster.
 #[must_use]
-#[deprecated(note = "missing=>missing_requirements")]
-pub fn missing(paths: &Paths) -> Vec<Missing> {
+pub fn missing_requirements(paths: &Paths) -> Vec<MissingRequirement> {
     let mut missing = match paths.mode() {
         Mode::Simulated => return Vec::new(),
         Mode::Rootless => rootless::missing_requirements(paths),
@@ -77,7 +76,7 @@ pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
         return Ok(None);
     }
     if supervisor::running_pid(paths)?.is_none()
-        && let Err(error) = preflight::report(&missing(paths))
+        && let Err(error) = preflight::ensure_none_missing(&missing_requirements(paths))
     {
         let root_hint = if paths.mode() == Mode::Rootless {
             "`sudo kontiki up` runs a cluster as root. "
@@ -95,7 +94,7 @@ pub fn enter_to_start(paths: &Paths) -> Result<Option<Lock>> {
     enter_or_create(paths)?;
     preflight::check()?;
     if paths.mode() == Mode::Root && Manager::for_cluster(paths).is_none() {
-        container_cgroup::vacate(container_cgroup::path())?;
+        container_cgroup::enable_nesting(container_cgroup::path())?;
     }
     Ok(lock)
 }

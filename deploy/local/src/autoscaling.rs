@@ -49,7 +49,7 @@ fn describe_agents(spec: ClusterSpec) -> Agents {
             .map(|node| node.name)
             .collect(),
         free: spec.free_agents().into_iter().map(|node| node.name).collect(),
-        model: node_name(if spec.agents == 0 { Role::Server } else { Role::Agent }, 1),
+        reference_node: node_name(if spec.agents == 0 { Role::Server } else { Role::Agent }, 1),
         autoscaled: spec.autoscaled,
     }
 }
@@ -130,10 +130,11 @@ impl Service {
         match serde_json::from_slice(&request).context("invalid request")? {
             Request::List => {}
             Request::Add { name, token } => {
-                self.change(move || membership::add_autoscaled(&cluster, &name, &token)).await?;
+                self.apply_change(move || membership::add_autoscaled(&cluster, &name, &token))
+                    .await?;
             }
             Request::Remove { name } => {
-                self.change(move || membership::remove_autoscaled(&cluster, &name)).await?
+                self.apply_change(move || membership::remove_autoscaled(&cluster, &name)).await?
             }
         }
         Ok(describe_agents(provision::read_spec(&self.paths)?))
@@ -141,8 +142,10 @@ impl Service {
 
     /// Runs a change on a detached thread. The change may be waiting for the cluster lock while
     /// `kontiki down` holds it, and must not delay the supervisor's exit.
-    #[deprecated(note = "change=>apply_change")]
-    async fn change(&self, change: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
+    async fn apply_change(
+        &self,
+        change: impl FnOnce() -> Result<()> + Send + 'static,
+    ) -> Result<()> {
         let _guard = self.change_lock.lock().await;
         let (sender, result) = oneshot::channel();
         std::thread::Builder::new()

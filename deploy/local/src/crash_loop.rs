@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use kontiki_backoff::Exponential;
-use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, remove_if_exists, write_atomically};
 use nix::libc::{SIGKILL, SIGTERM};
 
 use crate::{
@@ -72,20 +72,21 @@ pub(super) fn is_failure(status: ExitStatus) -> bool {
 /// Reports that `process` of a node keeps failing with `error`.
 pub(super) fn report(paths: &Paths, node: &str, process: &str, error: &str) -> Result<()> {
     write_atomically(
-        &paths.crash_loop(node),
+        &paths.crash_loop_report(node),
         format!("{process} of node {node} keeps exiting: {error}").as_bytes(),
-        PUBLIC,
+        PUBLIC_FILE_MODE,
     )
 }
 
 /// Removes all crash loop reports, because their causes may have been fixed.
 pub(super) fn clear(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
-    spec.nodes().iter().try_for_each(|node| remove_if_exists(&paths.crash_loop(&node.name)))
+    spec.nodes().iter().try_for_each(|node| remove_if_exists(&paths.crash_loop_report(&node.name)))
 }
 
 /// Returns the first crash loop report of any of `nodes` as an error.
 pub(super) fn check(paths: &Paths, nodes: &[Node]) -> Result<()> {
-    match nodes.iter().find_map(|node| fs::read_to_string(paths.crash_loop(&node.name)).ok()) {
+    match nodes.iter().find_map(|node| fs::read_to_string(paths.crash_loop_report(&node.name)).ok())
+    {
         Some(report) => bail!(report),
         None => Ok(()),
     }

@@ -7,7 +7,7 @@ use anyhow::Result;
 use kontiki_cluster::revocation::{self, ADMIN_USER};
 use kontiki_host::files::remove_if_exists;
 use kontiki_node::files::reloading_certificate;
-use kontiki_pki::Authority;
+use kontiki_pki::CertificateAuthority;
 use rustls::client::ResolvesClientCert;
 
 use crate::{join, lock, paths::Paths, spec::ClusterSpec};
@@ -30,9 +30,11 @@ pub(crate) fn replace_revoked_administrator(paths: &Paths, spec: &ClusterSpec) -
     let Some(earliest) = earliest else { return Ok(()) };
     let _lock = lock::acquire(paths)?;
     let pki = paths.pki();
-    if let Some(pair) =
-        revocation::reissue_admin(&pki.join("admin.crt"), &Authority::read(&pki, "ca")?, earliest)?
-    {
+    if let Some(pair) = revocation::reissue_admin(
+        &pki.join("admin.crt"),
+        &CertificateAuthority::read(&pki, "ca")?,
+        earliest,
+    )? {
         // After an interruption, a missing key is generated again, whereas a mismatched one would
         // be kept.
         remove_if_exists(&pki.join("admin.key"))?;

@@ -38,8 +38,7 @@ pub enum Outcome {
 
 /// What happens to a cluster's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Data=>DataPolicy")]
-pub enum Data {
+pub enum DataPolicy {
     /// The containers are killed.
     Delete,
     /// The containers are stopped gracefully, so that they can save their state for the next `up`.
@@ -47,7 +46,7 @@ pub enum Data {
 }
 
 /// Stops a cluster and removes it.
-pub fn run(name: &str, data: Data) -> Result<Outcome> {
+pub fn run(name: &str, data: DataPolicy) -> Result<Outcome> {
     let paths = Paths::new(name)?;
     // Such a caller is not in a cluster's namespaces, and would look at root's cgroups.
     if mode::rootless_uid().is_some() && !paths.root().exists() {
@@ -60,14 +59,14 @@ pub fn run(name: &str, data: Data) -> Result<Outcome> {
     Ok(outcome)
 }
 
-fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
+fn remove(paths: &Paths, data: DataPolicy) -> Result<Outcome> {
     let _lock = lock::acquire(paths)?;
     name_conflict::check(paths)?;
-    let exists = paths.parts().iter().any(|path| path.exists())
+    let exists = paths.owned_entries().iter().any(|path| path.exists())
         || !ProcessSet::cluster(paths).processes()?.is_empty();
     let _agents = match data {
-        Data::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
-        Data::Delete => Vec::new(),
+        DataPolicy::Keep { stop_timeout } => shutdown::stop_all_containers(paths, stop_timeout)?,
+        DataPolicy::Delete => Vec::new(),
     };
     stop_supervisor(paths, SUPERVISOR_EXIT_TIMEOUT)?;
     if paths.is_simulated() {
@@ -82,10 +81,10 @@ fn remove(paths: &Paths, data: Data) -> Result<Outcome> {
     kubeconfig::remove_from(&kubeconfig::default_path()?, &context)?;
     match (exists, data) {
         (false, _) => Ok(Outcome::NotFound),
-        (true, Data::Keep { .. }) => {
+        (true, DataPolicy::Keep { .. }) => {
             shutdown::sync(paths).map(|()| Outcome::DataKept(paths.root().to_path_buf()))
         }
-        (true, Data::Delete) => remove_data(paths),
+        (true, DataPolicy::Delete) => remove_data(paths),
     }
 }
 
@@ -124,7 +123,7 @@ fn remove_data(paths: &Paths) -> Result<Outcome> {
     for node in preserve::entries(&paths.nodes())? {
         preserve::backups(paths, &node.file_name().to_string_lossy())?;
     }
-    for path in paths.parts() {
+    for path in paths.owned_entries() {
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed
@@ -182,7 +181,7 @@ mod tests {
     #[test]
     fn same_named_cluster_in_another_state_directory_is_not_stopped() {
         name_conflict::tests::with_name_conflict(|_, other| {
-            let error = remove(other, Data::Delete).unwrap_err().to_string();
+            let error = remove(other, DataPolicy::Delete).unwrap_err().to_string();
             assert!(error.contains("is running from another state directory"), "{error}");
         });
     }

@@ -13,8 +13,8 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use kontiki_host::files::remove_if_exists;
-use kontiki_kubelet::network::{host_ports, namespace::on_thread};
-use kontiki_node::agent::AVOIDED_FILE;
+use kontiki_kubelet::network::{host_ports, namespace::run_on_thread};
+use kontiki_node::agent::UNREACHABLE_NODES_FILE;
 use nix::{
     errno::Errno,
     sched::{CloneFlags, setns},
@@ -29,7 +29,7 @@ use crate::{
     paths::Paths,
     process_set::ProcessSet,
     provision,
-    shutdown::{self, Agent, StopReason},
+    shutdown::{self, AgentState, StopReason},
     simulated,
     spec::Node,
 };
@@ -115,14 +115,17 @@ pub enum Action {
 }
 
 /// Applies `action` to a node.
-#[deprecated(note = "act=>apply")]
-pub fn act(cluster: &str, node: &str, action: Action) -> Result<()> {
-    act_within(cluster, node, action, shutdown::TIMEOUT)
+pub fn apply(cluster: &str, node: &str, action: Action) -> Result<()> {
+    apply_with_stop_timeout(cluster, node, action, shutdown::TIMEOUT)
 }
 
 /// Like [`apply`], with a limit on the time that [`Action::Stop`] gives the node's containers.
-#[deprecated(note = "act_within=>apply_with_stop_timeout")]
-pub fn act_within(cluster: &str, node: &str, action: Action, stop_timeout: Duration) -> Result<()> {
+pub fn apply_with_stop_timeout(
+    cluster: &str,
+    node: &str,
+    action: Action,
+    stop_timeout: Duration,
+) -> Result<()> {
     let paths = Paths::new(cluster)?;
     let spec = provision::read_spec(&paths)?;
     let node = spec.find_node(node)?;
@@ -177,7 +180,7 @@ pub fn is_paused(pid: i32) -> bool {
 
 /// Whether a node is marked as stopped, so that the supervisor does not restart it.
 pub fn is_stopped(paths: &Paths, node: &Node) -> bool {
-    paths.stopped(&node.name).exists()
+    paths.stop_marker(&node.name).exists()
 }
 
 /// Removes the stop marker, so that the supervisor starts the node.
@@ -186,12 +189,12 @@ pub fn start(paths: &Paths, node: &Node) -> Result<()> {
     if is_stopped(paths, node) && init_pid(paths, node).is_some_and(is_paused) {
         stop(paths, node, StopReason::Restart, shutdown::TIMEOUT)?;
     }
-    remove_if_exists(&paths.stopped(&node.name))
+    remove_if_exists(&paths.stop_marker(&node.name))
 }
 
 /// Keeps the supervisor from restarting a node.
 pub(super) fn mark_stopped(paths: &Paths, node: &Node) -> Result<()> {
-    let file = paths.stopped(&node.name);
+    let file = paths.stop_marker(&node.name);
     File::create(&file).map(drop).with_context(|| format!("create {}", file.display()))
 }
 
@@ -204,7 +207,7 @@ pub(super) fn stop(
 ) -> Result<()> {
     mark_stopped(paths, node)?;
     let agent = shutdown::stop_containers(paths, node, reason, timeout)?;
-    if !matches!(agent, Agent::Suspended(_)) {
+    if !matches!(agent, AgentState::Suspended(_)) {
         shutdown::thaw(paths, node)?;
     }
     let deadline = Instant::now() + grace_period::shutdown_grace(paths, &node.name) + STOP_TIMEOUT;
@@ -227,7 +230,7 @@ fn cut_power(paths: &Paths, node: &Node) -> Result<()> {
     if !paths.is_simulated()
         && let Err(error) = link::detach(&paths.link(), &node.name)
     {
-        return remove_if_exists(&paths.stopped(&node.name)).and(Err(error));
+        return remove_if_exists(&paths.stop_marker(&node.name)).and(Err(error));
     }
     send_signal(init, Signal::SIGKILL)?;
     ProcessSet::node(paths, &node.name).destroy()
@@ -242,7 +245,7 @@ pub(super) fn network_namespace(paths: &Paths, node: &Node) -> Result<PathBuf> {
 /// after earlier faults.
 pub(super) fn considers_unreachable(paths: &Paths, node: &Node, peer: &str) -> Result<bool> {
     let text = fs::read(format!(
-        "/proc/{}/root/run/kontiki/{AVOIDED_FILE}",
+        "/proc/{}/root/run/kontiki/{UNREACHABLE_NODES_FILE}",
         require_init_pid(paths, node)?
     ))
     .unwrap_or_default();
@@ -342,7 +345,7 @@ fn apply_nft_script(paths: &Paths, node: &Node, rules: String) -> Result<()> {
         );
     }
     let namespace = network_namespace(paths, node)?;
-    on_thread(move || {
+    run_on_thread(move || {
         let namespace =
             File::open(&namespace).with_context(|| format!("open {}", namespace.display()))?;
         setns(&namespace, CloneFlags::CLONE_NEWNET)

@@ -15,7 +15,7 @@ use nix::{
 };
 
 use crate::{
-    down::{self, Data},
+    down::{self, DataPolicy},
     lock,
     paths::Paths,
     process_set::ProcessSet,
@@ -43,7 +43,7 @@ impl Foreground {
     /// Returns once the cluster has stopped, by a signal or by `kontiki down`. Fails if its
     /// supervisor has exited otherwise.
     pub fn run(&self, paths: &Paths, stop_timeout: Duration) -> Result<()> {
-        let stop = || down::run(paths.name(), Data::Keep { stop_timeout }).map(drop);
+        let stop = || down::run(paths.name(), DataPolicy::Keep { stop_timeout }).map(drop);
         loop {
             match poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], POLL_INTERVAL_MS) {
                 Ok(_) | Err(Errno::EINTR) => {}

@@ -27,7 +27,7 @@ use crate::{
         backends::{Backends, CurrentBackends},
         datagrams::UdpListener,
         handover::Handover,
-        load_balancer::Range,
+        load_balancer::LoadBalancerRange,
         probe::Probe,
         services::ForwardedPorts,
     },
@@ -140,8 +140,8 @@ pub fn listen(spec: &ClusterSpec) -> Result<Listeners> {
     // Only the initial nodes have port mappings. A node that is removed and added again keeps them.
     for node in spec.initial_nodes() {
         for port in spec.extras(&node.name).ports {
-            let address = SocketAddr::from((port.listen, port.host));
-            let target = SocketAddr::from((node.address, port.node));
+            let address = SocketAddr::from((port.listen, port.host_port));
+            let target = SocketAddr::from((node.address, port.node_port));
             let context = || {
                 format!(
                     "listen on {address}{} for {}",
@@ -209,7 +209,7 @@ pub fn start(
             let watch_services = services::watch_services(
                 &paths,
                 client,
-                Range { api_port: spec.port },
+                LoadBalancerRange { api_port: spec.port },
                 &public,
                 ports_sender,
                 stop.clone(),

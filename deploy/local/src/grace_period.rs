@@ -17,22 +17,24 @@ pub fn shutdown_grace(paths: &Paths, node: &str) -> Duration {
 }
 
 /// The limits that the user has set on the pods' grace periods in a shutdown.
-pub fn configured_periods(paths: &Paths, node: &str) -> Vec<shutdown::Period> {
+pub fn configured_periods(paths: &Paths, node: &str) -> Vec<shutdown::PriorityGracePeriod> {
     parse_periods(&fs::read_to_string(paths.kubelet_config(node)).unwrap_or_default())
 }
 
-fn parse_periods(text: &str) -> Vec<shutdown::Period> {
+fn parse_periods(text: &str) -> Vec<shutdown::PriorityGracePeriod> {
     // Releases before 0.4.0 wrote these values for every node, so they are not the user's choice.
     let generated = shutdown::periods(Duration::from_secs(20), Duration::from_secs(5));
-    let periods = Configuration::parse(text).map(|configuration| configuration.shutdown);
+    let periods = Configuration::parse(text).map(|configuration| configuration.shutdown_periods);
     periods.ok().filter(|periods| *periods != generated).unwrap_or_default()
 }
 
 fn shutdown_grace_from_config(text: &str) -> Duration {
-    let Ok(Configuration { shutdown: periods, .. }) = Configuration::parse(text) else {
+    let Ok(Configuration { shutdown_periods: periods, .. }) = Configuration::parse(text) else {
         return Duration::ZERO;
     };
-    shutdown::total(&periods) + shutdown::WITHDRAWAL_MAX * periods.len().max(1) as u32 + MARGIN
+    shutdown::total_grace_period(&periods)
+        + shutdown::WITHDRAWAL_MAX * periods.len().max(1) as u32
+        + MARGIN
 }
 
 #[cfg(test)]
@@ -45,7 +47,7 @@ mod tests {
             assert_eq!(parse_periods(text), [], "{text}");
         }
         assert_eq!(
-            shutdown::total(&parse_periods("shutdownGracePeriod: 20s")),
+            shutdown::total_grace_period(&parse_periods("shutdownGracePeriod: 20s")),
             Duration::from_secs(20)
         );
     }

@@ -30,8 +30,7 @@ fn imported_list(paths: &Paths) -> PathBuf {
 }
 
 /// Records the IDs of imported images, so that nodes added later also receive them.
-#[deprecated(note = "note_imported=>record_imported")]
-pub fn note_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
+pub fn record_imported<'a>(paths: &Paths, ids: impl Iterator<Item = &'a str>) -> Result<()> {
     let path = imported_list(paths);
     let lines = ids.flat_map(|id| [id, "\n"]).collect::<String>();
     // A cluster that was last started by version 0.1.0 has no layers directory.

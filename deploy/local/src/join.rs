@@ -8,7 +8,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result};
 use kontiki_cluster::{operator::Cluster, protocol};
-use kontiki_host::files::{SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, remove_if_exists, write_atomically};
 
 use crate::{
     link,
@@ -118,9 +118,9 @@ pub(super) fn issue_token(paths: &Paths, server: &Node, nodes: Vec<Node>) -> Res
         cluster.create_token(role, Some(TOKEN_TTL)).await
     });
     let token = token.context("create a join token")?.to_string();
-    nodes
-        .into_iter()
-        .try_for_each(|node| write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET))
+    nodes.into_iter().try_for_each(|node| {
+        write_atomically(&paths.token(&node.name), token.as_bytes(), SECRET_FILE_MODE)
+    })
 }
 
 /// Deletes the tokens with which `nodes` have joined.

@@ -15,10 +15,10 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use kontiki_api::kubeconfig::{Cluster, Document, User};
 use kontiki_host::{
-    files::{Owner, SECRET, write_for},
-    kubeconfig_lock::{LOCK_DEADLINE, Lock},
+    files::{Owner, SECRET_FILE_MODE, write_with_owner},
+    kubeconfig_lock::{KUBECONFIG_LOCK_TIMEOUT, Lock},
 };
-use kontiki_pki::Pair;
+use kontiki_pki::CertificateKeyPair;
 use nix::unistd::{getegid, geteuid};
 
 /// The endpoint and credentials of a cluster.
@@ -31,7 +31,7 @@ pub struct Access<'a> {
     /// Certificate of the cluster's CA, PEM.
     pub ca_pem: &'a str,
     /// The user's certificate and key.
-    pub user: &'a Pair,
+    pub user: &'a CertificateKeyPair,
 }
 
 /// The file that kubectl would write to: the first entry of `$KUBECONFIG`, or else
@@ -56,7 +56,7 @@ pub fn check(path: &Path) -> Result<()> {
 pub fn merge_into(path: &Path, access: &Access<'_>) -> Result<()> {
     let cluster = Cluster::new(access.server, access.ca_pem);
     let user = User::with_certificate(&access.user.certificate, &access.user.kubeconfig_key());
-    update(path, LOCK_DEADLINE, |config| {
+    update(path, KUBECONFIG_LOCK_TIMEOUT, |config| {
         let inserted = config.insert(access.context, cluster, user);
         inserted.map_err(|error| anyhow!("{error}; move it away or set KUBECONFIG to another file"))
     })
@@ -70,7 +70,12 @@ pub fn remove_from(path: &Path, context: &str) -> Result<()> {
 
 /// Replaces the CA and the client certificate in a cluster's entries, if the file has them. Keeps
 /// the current context.
-pub(crate) fn refresh(path: &Path, context: &str, ca: &str, user: &Pair) -> Result<()> {
+pub(crate) fn refresh(
+    path: &Path,
+    context: &str,
+    ca: &str,
+    user: &CertificateKeyPair,
+) -> Result<()> {
     update_existing(path, |config| {
         config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key())
     })
@@ -84,7 +89,7 @@ fn update_existing(path: &Path, edit: impl Fn(&mut Document)) -> Result<()> {
     if after == before {
         return Ok(());
     }
-    update(path, LOCK_DEADLINE, |config| {
+    update(path, KUBECONFIG_LOCK_TIMEOUT, |config| {
         edit(config);
         Ok(())
     })
@@ -103,7 +108,7 @@ fn update(
     let directory = file.parent().context("the kubeconfig path is not a file")?;
     create_directory_for(directory, owner)
         .with_context(|| format!("create {}", directory.display()))?;
-    let _lock = Lock::take(path, timeout)?;
+    let _lock = Lock::acquire(path, timeout)?;
     let before = read(&file)?;
     let mut after = before.clone();
     edit(&mut after)?;
@@ -115,7 +120,7 @@ fn update(
         // Never replace a special file, such as `KUBECONFIG=/dev/null`.
         return fs::write(&file, text).with_context(|| format!("write {}", file.display()));
     }
-    write_for(owner, &file, text.as_bytes(), SECRET)
+    write_with_owner(owner, &file, text.as_bytes(), SECRET_FILE_MODE)
 }
 
 /// The file's owner. A new file belongs to the user who invoked sudo, so that their kubectl can
@@ -164,7 +169,7 @@ mod tests {
 
     use super::*;
 
-    fn access(pair: &Pair) -> Access<'_> {
+    fn access(pair: &CertificateKeyPair) -> Access<'_> {
         Access {
             context: "kontiki-dev",
             server: "https://127.0.0.1:6443",
@@ -181,7 +186,11 @@ mod tests {
                               {colors: true}, clusters: [{name: work}], contexts: [{name: work}], \
                               users: [{name: work, user: {exec: {command: login}}}]}";
         fs::write(&path, foreign_config).unwrap();
-        merge_into(&path, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
+        merge_into(
+            &path,
+            &access(&CertificateKeyPair { certificate: "crt".into(), key: "key".into() }),
+        )
+        .unwrap();
         let (cluster, _) = Kubeconfig::parse(&fs::read(&path).unwrap()).unwrap().resolve().unwrap();
         assert_eq!(cluster.server, "https://127.0.0.1:6443");
         remove_from(&path, "kontiki-dev").unwrap();
@@ -197,11 +206,14 @@ mod tests {
         fs::write(&file, "kind: Config\n").unwrap();
         chown(&file, Some(1000), Some(1001)).unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        let pair = Pair { certificate: "crt".into(), key: "key".into() };
+        let pair = CertificateKeyPair { certificate: "crt".into(), key: "key".into() };
         merge_into(&link, &access(&pair)).unwrap();
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
         let metadata = fs::metadata(&file).unwrap();
-        assert_eq!((metadata.uid(), metadata.gid(), metadata.mode() & 0o777), (1000, 1001, SECRET));
+        assert_eq!(
+            (metadata.uid(), metadata.gid(), metadata.mode() & 0o777),
+            (1000, 1001, SECRET_FILE_MODE)
+        );
         assert!(fs::read_to_string(&file).unwrap().contains("kontiki-dev"));
     }
 
@@ -211,7 +223,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let null = directory.path().join("null");
         mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
-        merge_into(&null, &access(&Pair { certificate: "crt".into(), key: "key".into() })).unwrap();
+        merge_into(
+            &null,
+            &access(&CertificateKeyPair { certificate: "crt".into(), key: "key".into() }),
+        )
+        .unwrap();
         assert!(!fs::metadata(&null).unwrap().is_file());
     }
 
@@ -221,7 +237,7 @@ mod tests {
         let path = directory.path().join("new/config");
         let names: Vec<String> =
             (0..8).map(|id_from_env| format!("kontiki-{id_from_env}")).collect();
-        let pair = Pair { certificate: "crt".into(), key: "key".into() };
+        let pair = CertificateKeyPair { certificate: "crt".into(), key: "key".into() };
         let start = std::sync::Barrier::new(names.len());
         std::thread::scope(|scope| {
             for name in &names {
@@ -263,7 +279,7 @@ mod tests {
 
     #[test]
     fn invalid_kubeconfig_is_not_overwritten() {
-        let pair = Pair { certificate: String::new(), key: String::new() };
+        let pair = CertificateKeyPair { certificate: String::new(), key: String::new() };
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
         fs::write(&path, "text").unwrap();
@@ -275,8 +291,8 @@ mod tests {
     fn refresh_changes_only_the_certificates_of_existing_entries() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
-        let [old, new] =
-            ["old", "new"].map(|text| Pair { certificate: text.into(), key: text.into() });
+        let [old, new] = ["old", "new"]
+            .map(|text| CertificateKeyPair { certificate: text.into(), key: text.into() });
         refresh(&path, "kontiki-dev", "new", &new).unwrap();
         assert!(!path.exists());
         merge_into(&path, &access(&old)).unwrap();

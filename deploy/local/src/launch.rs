@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_host::files::{PUBLIC, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
 use kontiki_kubelet::open_files;
 use nix::sched::{CloneFlags, unshare};
 
@@ -33,7 +33,9 @@ pub fn this_program() -> PathBuf {
 /// Runs a node until its init exits. Must be called before any thread is started. `open_files`
 /// overrides the soft `RLIMIT_NOFILE` that the node's processes inherit.
 pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCode> {
-    open_files.map_or(Ok(()), open_files::lower).context("set the node's open file limit")?;
+    open_files
+        .map_or(Ok(()), open_files::set_soft_limit)
+        .context("set the node's open file limit")?;
     let paths = Paths::new(cluster)?;
     let cgroup_root = (!paths.is_simulated()).then(|| isolate(&paths, node)).transpose()?;
     let mut init = Command::new(this_program())
@@ -42,7 +44,7 @@ pub fn run(cluster: &str, node: &str, open_files: Option<u64>) -> Result<ExitCod
         .spawn()
         .context("start the node's init")?;
     if let Err(error) =
-        write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC)
+        write_atomically(&paths.init_pid(node), init.id().to_string().as_bytes(), PUBLIC_FILE_MODE)
     {
         // Without a PID file the init cannot be found, and the next launch would kill its
         // containers.

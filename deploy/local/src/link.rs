@@ -12,9 +12,10 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-pub use kontiki_kubelet::network::namespace::inside;
+pub use kontiki_kubelet::network::namespace::run_in_namespace;
 use kontiki_kubelet::network::namespace::{
-    add_address, find, index_of, on_thread, set_default_route, set_up, with_netlink,
+    add_address, find_link_index, get_link_index, run_on_thread, set_default_route, set_link_up,
+    with_netlink,
 };
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
@@ -45,7 +46,7 @@ const NEIGHBOUR_RETRY_MS: &str = "50";
 /// failure, for example in a container with read-only sysctls, is only logged because it merely
 /// slows down startup.
 fn shorten_neighbour_retry(interface: &str, ip_family: IpFamily) {
-    for address in ip_family.on_link(LINK_ADDRESS) {
+    for address in ip_family.link_addresses(LINK_ADDRESS) {
         let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
         let setting = format!("/proc/sys/net/{family}/neigh/{interface}/retrans_time_ms");
         if let Err(error) = fs::write(&setting, NEIGHBOUR_RETRY_MS) {
@@ -65,11 +66,11 @@ pub fn run_on_node_network<T: Send + 'static>(
     work: impl AsyncFnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     if paths.is_simulated() {
-        on_thread(move || {
+        run_on_thread(move || {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(work())
         })
     } else {
-        inside(&paths.link(), async move |_| work().await)
+        run_in_namespace(&paths.link(), async move |_| work().await)
     }
 }
 
@@ -94,8 +95,8 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
     if !is_pinned(path) {
         pin(path)?;
     }
-    inside(path, async move |handle| {
-        if index_of(&handle, BRIDGE).await.is_ok() {
+    run_in_namespace(path, async move |handle| {
+        if get_link_index(&handle, BRIDGE).await.is_ok() {
             return Ok(());
         }
         // Without a fixed MAC address, the bridge adopts the address of one of its ports, and drops
@@ -103,14 +104,14 @@ pub fn create(path: &Path, ip_family: IpFamily) -> Result<()> {
         let bridge =
             LinkBridge::new(BRIDGE).address(hardware_address(LINK_ADDRESS).to_vec()).up().build();
         handle.link().add(bridge).execute().await.context("create the bridge")?;
-        let bridge = index_of(&handle, BRIDGE).await?;
-        for address in ip_family.on_link(LINK_ADDRESS) {
+        let bridge = get_link_index(&handle, BRIDGE).await?;
+        for address in ip_family.link_addresses(LINK_ADDRESS) {
             add_address(&handle, bridge, address, prefix_length(address))
                 .await
                 .context("give the bridge its address")?;
         }
         shorten_neighbour_retry(BRIDGE, ip_family);
-        set_up(&handle, "lo").await
+        set_link_up(&handle, "lo").await
     })
 }
 
@@ -159,7 +160,7 @@ fn pin(path: &Path) -> Result<()> {
     }
     File::create(path).with_context(|| format!("create {}", path.display()))?;
     let path = path.to_owned();
-    on_thread(move || {
+    run_on_thread(move || {
         unshare(CloneFlags::CLONE_NEWNET).context("create a network namespace (needs root)")?;
         mount(Some("/proc/thread-self/ns/net"), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
             .with_context(|| format!("pin a network namespace at {}", path.display()))
@@ -186,8 +187,8 @@ fn port_name(node: &str) -> String {
 /// Takes a node's port off the bridge, so that no frame passes until the node's next [`attach`].
 pub fn detach(path: &Path, node: &str) -> Result<()> {
     let name = port_name(node);
-    inside(path, async move |handle| {
-        let Some(port) = find(&handle, &name).await? else { return Ok(()) };
+    run_in_namespace(path, async move |handle| {
+        let Some(port) = find_link_index(&handle, &name).await? else { return Ok(()) };
         let port = LinkUnspec::new_with_index(port).nocontroller().build();
         handle
             .link()
@@ -205,10 +206,10 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
     // Nodes start concurrently, so the peer interface needs a unique name until it is moved into
     // the node.
     let peer_name = format!("to-{:08x}", u32::from(address));
-    inside(path, async move |handle| {
+    run_in_namespace(path, async move |handle| {
         // Delete the interface from the node's previous run, which may still exist because the
         // kernel removes it asynchronously.
-        if let Ok(stale_index) = index_of(&handle, &name).await {
+        if let Ok(stale_index) = get_link_index(&handle, &name).await {
             drop(handle.link().del(stale_index).execute().await);
         }
         let pair = LinkVeth::new(&name, &peer_name).build();
@@ -218,9 +219,9 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
             .execute()
             .await
             .with_context(|| format!("create interface {name}"))?;
-        let bridge = index_of(&handle, BRIDGE).await?;
-        let port_index = index_of(&handle, &name).await?;
-        let peer_index = index_of(&handle, &peer_name).await?;
+        let bridge = get_link_index(&handle, BRIDGE).await?;
+        let port_index = get_link_index(&handle, &name).await?;
+        let peer_index = get_link_index(&handle, &peer_name).await?;
         let bridge_port = LinkUnspec::new_with_index(port_index).controller(bridge).up().build();
         handle.link().set(bridge_port).execute().await.context("attach to the bridge")?;
         let node_interface = LinkUnspec::new_with_index(peer_index)
@@ -235,18 +236,18 @@ pub fn attach(path: &Path, node: &str, address: Ipv4Addr, ip_family: IpFamily) -
             .await
             .context("move the interface into the node")
     })?;
-    on_thread(move || {
+    run_on_thread(move || {
         with_netlink(async |handle| {
-            let interface = index_of(&handle, INTERFACE).await?;
-            for address in ip_family.on_link(address) {
+            let interface = get_link_index(&handle, INTERFACE).await?;
+            for address in ip_family.link_addresses(address) {
                 add_address(&handle, interface, address, prefix_length(address))
                     .await
                     .context("give the node its address")?;
             }
             shorten_neighbour_retry(INTERFACE, ip_family);
-            set_up(&handle, INTERFACE).await?;
-            set_up(&handle, "lo").await?;
-            for gateway in ip_family.on_link(LINK_ADDRESS) {
+            set_link_up(&handle, INTERFACE).await?;
+            set_link_up(&handle, "lo").await?;
+            for gateway in ip_family.link_addresses(LINK_ADDRESS) {
                 set_default_route(&handle, interface, gateway).await?;
             }
             Ok(())

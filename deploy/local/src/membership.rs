@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use kontiki_cluster::operator::Cluster;
 use kontiki_host::{
-    files::{SECRET, write_atomically},
+    files::{SECRET_FILE_MODE, write_atomically},
     output,
 };
 
@@ -124,8 +124,8 @@ pub fn resync(cluster: &str, node: &str) -> Result<()> {
     let name = node.name.clone();
     let resync =
         async move |cluster: Cluster| cluster.resync_member(&name, |line| output::line(line)).await;
-    join::run_as_admin(&paths, &waiter.any_server(&others)?, resync)?;
-    waiter.servers(&[node])
+    join::run_as_admin(&paths, &waiter.wait_for_any_server(&others)?, resync)?;
+    waiter.wait_for_servers(&[node])
 }
 
 /// Gives a node a token if its state was deleted, so that it can join again.
@@ -177,15 +177,15 @@ impl MembershipChange {
         let nodes = vec![node.clone()];
         match token {
             Some(token) => {
-                write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET)?
+                write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET_FILE_MODE)?
             }
             None => join::issue_token(&self.paths, server, nodes.clone())?,
         }
         let waiter = Waiter::new(&self.paths, &self.spec, nodes.clone())?;
         if node.role == Role::Server {
-            waiter.servers(&nodes)?;
+            waiter.wait_for_servers(&nodes)?;
         }
-        waiter.nodes(&nodes)?;
+        waiter.wait_for_nodes(&nodes)?;
         join::delete_tokens(&self.paths, server, &nodes)?;
         addons::label_nodes(&self.paths, &self.spec)
     }

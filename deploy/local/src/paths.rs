@@ -137,11 +137,10 @@ impl Paths {
     /// The entries of the cluster's directory in deletion order: derived files before their
     /// sources.
     #[must_use]
-    #[deprecated(note = "parts=>owned_entries")]
-    pub fn parts(&self) -> [PathBuf; 15] {
+    pub fn owned_entries(&self) -> [PathBuf; 15] {
         [
             self.nodes(),
-            self.kept(),
+            self.preserved_data(),
             self.synced_encryption(),
             self.layers(),
             self.pki(),
@@ -184,16 +183,14 @@ impl Paths {
 
     /// The volumes of removed nodes, and the servers' data from before a restore.
     #[must_use]
-    #[deprecated(note = "kept=>preserved_data")]
-    pub fn kept(&self) -> PathBuf {
+    pub fn preserved_data(&self) -> PathBuf {
         self.root.join("kept")
     }
 
     /// The backups of removed servers. It is outside the cluster's directory, under a name that no
     /// cluster can have.
     #[must_use]
-    #[deprecated(note = "kept_backups=>preserved_backups")]
-    pub fn kept_backups(&self) -> PathBuf {
+    pub fn preserved_backups(&self) -> PathBuf {
         self.root.with_file_name(format!("{}_backups", self.name))
     }
 
@@ -314,8 +311,7 @@ impl Paths {
     /// Unix socket on which a server receives connections accepted on the host; `None` if the path
     /// would be too long.
     #[must_use]
-    #[deprecated(note = "handover=>handover_socket")]
-    pub fn handover(&self, node: &str) -> Option<PathBuf> {
+    pub fn handover_socket(&self, node: &str) -> Option<PathBuf> {
         Some(self.node(node).join("api.sock"))
             .filter(|path| path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX)
     }
@@ -334,15 +330,13 @@ impl Paths {
 
     /// File with the error of a node's process that keeps exiting.
     #[must_use]
-    #[deprecated(note = "crash_loop=>crash_loop_report")]
-    pub fn crash_loop(&self, node: &str) -> PathBuf {
+    pub fn crash_loop_report(&self, node: &str) -> PathBuf {
         self.node(node).join("crash-loop")
     }
 
     /// File that keeps a node from being started.
     #[must_use]
-    #[deprecated(note = "stopped=>stop_marker")]
-    pub fn stopped(&self, node: &str) -> PathBuf {
+    pub fn stop_marker(&self, node: &str) -> PathBuf {
         self.node(node).join("stopped")
     }
 

@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use jiff::Timestamp;
 use kontiki_api::node_volume::NodeVolume;
 use kontiki_cluster::backup::secret;
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_node::files::sync_file_system;
 
 use crate::{mode::Mode, paths::Paths};
@@ -36,7 +36,9 @@ fn create_private(directory: &Path) -> Result<()> {
 
 /// Returns a timestamped directory path for the files that one command preserves.
 pub(super) fn new_directory(paths: &Paths, label: &str) -> PathBuf {
-    paths.kept().join(format!("{label}-{}", Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
+    paths
+        .preserved_data()
+        .join(format!("{label}-{}", Timestamp::now().strftime("%Y%m%dT%H%M%S%.3fZ")))
 }
 
 /// Moves `path` into `directory`. Does nothing if `path` does not exist.
@@ -98,7 +100,7 @@ pub(super) fn volumes(paths: &Paths, node: &str, volumes: &[NodeVolume]) -> Resu
 /// Copies a server's backups, each with its secret, to a directory that outlives the cluster.
 /// Returns that directory, or `None` if there were no backups.
 pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
-    let destination = paths.kept_backups();
+    let destination = paths.preserved_backups();
     let mut backups = entries(&paths.node(node).join("backups"))?;
     backups.retain(|entry| entry.path().extension().is_some_and(|extension| extension == "backup"));
     // There are none if the server uses `--backup-secret-file`.
@@ -113,7 +115,7 @@ pub(super) fn backups(paths: &Paths, node: &str) -> Result<Option<PathBuf>> {
             write_atomically(
                 &copy.with_extension("secret"),
                 &kontiki_node::files::read(secret)?,
-                SECRET,
+                SECRET_FILE_MODE,
             )?;
         }
         fs::copy(backup.path(), &copy).with_context(|| format!("write {}", copy.display()))?;

@@ -3,8 +3,8 @@
 
 use anyhow::Result;
 use kontiki_client::Client;
-use kontiki_cluster::status::Process;
-pub use kontiki_cluster::status::{ObservedNode, Processes};
+use kontiki_cluster::status::ProcessState;
+pub use kontiki_cluster::status::{HostStatus, ObservedNode};
 
 use crate::{
     faults,
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Inspects the nodes' processes and probes the servers. Blocks.
-pub fn observe(cluster: &str) -> Result<Processes> {
+pub fn observe(cluster: &str) -> Result<HostStatus> {
     let paths = Paths::new(cluster)?;
     let observe = |node: Node| ObservedNode {
         process: process_state(&paths, &node),
@@ -31,7 +31,8 @@ pub fn observe(cluster: &str) -> Result<Processes> {
     if link::is_up(&paths) {
         let probe = Probe::new(&paths)?;
         nodes = link::run_on_node_network(&paths, async move || {
-            let servers = nodes.iter_mut().filter(|observed| observed.process == Process::Running);
+            let servers =
+                nodes.iter_mut().filter(|observed| observed.process == ProcessState::Running);
             let probes = servers.map(async |server| {
                 let Some(address) = server.api else { return };
                 server.api_ready = probe.is_ready(address).await;
@@ -42,7 +43,7 @@ pub fn observe(cluster: &str) -> Result<Processes> {
             Ok(nodes)
         })?;
     }
-    Ok(Processes {
+    Ok(HostStatus {
         name: cluster.to_owned(),
         supervised: supervisor::running_pid(&paths)?.is_some(),
         nodes,
@@ -51,7 +52,7 @@ pub fn observe(cluster: &str) -> Result<Processes> {
 
 /// Runs `read` with an admin client that connects to the ready servers. Blocks.
 pub fn query<T: Send + 'static>(
-    host: &Processes,
+    host: &HostStatus,
     read: impl AsyncFnOnce(Client) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let paths = Paths::new(&host.name)?;
@@ -65,11 +66,11 @@ pub fn query<T: Send + 'static>(
     link::run_on_node_network(&paths, async move || read(client).await)
 }
 
-fn process_state(paths: &Paths, node: &Node) -> Process {
+fn process_state(paths: &Paths, node: &Node) -> ProcessState {
     match faults::init_pid(paths, node) {
-        _ if faults::is_stopped(paths, node) => Process::Stopped,
-        None => Process::Down,
-        Some(init) if faults::is_paused(init) => Process::Paused,
-        Some(_) => Process::Running,
+        _ if faults::is_stopped(paths, node) => ProcessState::Stopped,
+        None => ProcessState::Down,
+        Some(init) if faults::is_paused(init) => ProcessState::Paused,
+        Some(_) => ProcessState::Running,
     }
 }

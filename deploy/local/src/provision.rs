@@ -12,8 +12,8 @@ mod settings;
 use std::{fs, io::ErrorKind, os::unix::fs::PermissionsExt, path::Path};
 
 use anyhow::{Context, Result, bail, ensure};
-use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
-use kontiki_pki::Pair;
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, remove_if_exists, write_atomically};
+use kontiki_pki::CertificateKeyPair;
 use serde_json::Value;
 
 use self::keys::Keys;
@@ -48,7 +48,7 @@ pub fn provision(
     spec: &ClusterSpec,
     registries: Option<&RegistrySources>,
     lock: &Lock,
-) -> Result<(Pair, String)> {
+) -> Result<(CertificateKeyPair, String)> {
     if let Some(stored) = inputs::stored_spec(paths)? {
         inputs::check_existing(paths, &stored, spec)?;
         ensure!(
@@ -65,7 +65,7 @@ pub fn provision(
         registries::provision(paths, &node.name, registries)?;
     }
     write_spec(paths, spec)?;
-    Ok((keys.administrator, keys.cluster.certificate().to_owned()))
+    Ok((keys.administrator, keys.cluster_ca.certificate().to_owned()))
 }
 
 fn sync_keys(paths: &Paths, spec: &ClusterSpec, lock: &Lock) -> Result<Keys> {
@@ -119,7 +119,7 @@ pub(super) fn write_mode(paths: &Paths) -> Result<()> {
     match paths.mode() {
         Mode::Root => remove_if_exists(&paths.mode_file()),
         mode => {
-            write_atomically(&paths.mode_file(), mode.name().as_bytes(), PUBLIC)?;
+            write_atomically(&paths.mode_file(), mode.name().as_bytes(), PUBLIC_FILE_MODE)?;
             // Other users list root's clusters, but have no use for the logs and settings of an
             // ordinary user's.
             let private = fs::Permissions::from_mode(0o700);
@@ -154,21 +154,25 @@ fn provision_node(
     keys: &Keys,
 ) -> Result<()> {
     let etc = paths.node_etc(&node.name);
-    write_atomically(&etc.join("ca.crt"), keys.cluster.certificate().as_bytes(), PUBLIC)?;
-    write_atomically(&etc.join("hosts"), render_hosts(spec).as_bytes(), PUBLIC)?;
+    write_atomically(
+        &etc.join("ca.crt"),
+        keys.cluster_ca.certificate().as_bytes(),
+        PUBLIC_FILE_MODE,
+    )?;
+    write_atomically(&etc.join("hosts"), render_hosts(spec).as_bytes(), PUBLIC_FILE_MODE)?;
     let resolv_conf = spec.settings.with_dns_search(egress::resolv_conf(spec));
-    write_atomically(&etc.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
+    write_atomically(&etc.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC_FILE_MODE)?;
     let kubelet_config = paths.kubelet_config(&node.name);
     let manifests = etc.join("manifests");
     fs::create_dir_all(&manifests).with_context(|| format!("create {}", manifests.display()))?;
     if !kubelet_config.exists() {
         let settings = kubelet::render(&spec.extras(&node.name).kubelet, &manifests)?;
-        write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC)?;
+        write_atomically(&kubelet_config, settings.as_bytes(), PUBLIC_FILE_MODE)?;
     }
     if node.role == crate::spec::Role::Agent {
         kontiki_cluster::ca_rotation::repair_agent_trust(
             &join::state_directory(paths, node),
-            keys.cluster.certificate(),
+            keys.cluster_ca.certificate(),
         )?;
     }
     let identity = match spec.bootstrap_mode {
@@ -182,7 +186,7 @@ fn provision_node(
         write_atomically(
             &encryption::server_config_path(paths, spec, node),
             keys.encryption.as_bytes(),
-            SECRET,
+            SECRET_FILE_MODE,
         )?;
     }
     write_yaml(&etc.join("server.yaml"), &settings::server(paths, spec, node, server))
@@ -208,12 +212,12 @@ fn write_spec(paths: &Paths, spec: &ClusterSpec) -> Result<()> {
     write_atomically(
         &paths.spec(),
         serde_json::to_string_pretty(&serde_json::to_value(spec)?)?.as_bytes(),
-        PUBLIC,
+        PUBLIC_FILE_MODE,
     )
 }
 
 fn write_yaml(path: &Path, value: &Value) -> Result<()> {
-    write_atomically(path, serde_norway::to_string(value)?.as_bytes(), PUBLIC)
+    write_atomically(path, serde_norway::to_string(value)?.as_bytes(), PUBLIC_FILE_MODE)
 }
 
 #[cfg(test)]

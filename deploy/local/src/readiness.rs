@@ -62,8 +62,7 @@ impl Waiter {
     }
 
     /// Waits until one of `servers` is ready, and returns it.
-    #[deprecated(note = "any_server=>wait_for_any_server")]
-    pub fn any_server(&self, servers: &[Node]) -> Result<Node> {
+    pub fn wait_for_any_server(&self, servers: &[Node]) -> Result<Node> {
         let ready = self.poll_servers(servers, 1)?.into_iter().next();
         ready.with_context(|| {
             format!(
@@ -74,8 +73,7 @@ impl Waiter {
     }
 
     /// Waits until all of `servers` are ready.
-    #[deprecated(note = "servers=>wait_for_servers")]
-    pub fn servers(&self, servers: &[Node]) -> Result<()> {
+    pub fn wait_for_servers(&self, servers: &[Node]) -> Result<()> {
         self.require_all(
             self.poll_servers(servers, servers.len())?.len(),
             servers.len(),
@@ -85,8 +83,7 @@ impl Waiter {
 
     /// Waits until all of `nodes` are Ready. With `disableDefaultCNI`, a node that reports
     /// `NetworkPluginNotReady` also counts, because the user installs the CNI plugin later.
-    #[deprecated(note = "nodes=>wait_for_nodes")]
-    pub fn nodes(&self, nodes: &[Node]) -> Result<()> {
+    pub fn wait_for_nodes(&self, nodes: &[Node]) -> Result<()> {
         let client = services::client(&self.paths, &self.spec)?;
         let kubelet_port = self.spec.ports().kubelet;
         let needs_network = !self.spec.settings.disable_default_cni;

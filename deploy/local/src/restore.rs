@@ -8,10 +8,10 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_cluster::{
-    backup::{Location, RestoreOptions, Restored, restore_isolated, secret},
+    backup::{Location, RestoreOptions, RestoredServer, restore_isolated, secret},
     ca_rotation::is_same_cluster,
 };
-use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, remove_if_exists, write_atomically};
 use kontiki_node::files::read_text;
 
 use crate::{
@@ -26,7 +26,7 @@ use crate::{
 
 /// Path of a marker file that exists while the servers' directories are being replaced.
 fn marker(paths: &Paths) -> PathBuf {
-    paths.kept().join("restore-in-progress")
+    paths.preserved_data().join("restore-in-progress")
 }
 
 /// Fails if a restore was interrupted, because starting in that state could create an empty
@@ -47,7 +47,7 @@ pub async fn run(
     backup: Location,
     secret_file: PathBuf,
     on_step: impl Fn(&str),
-) -> Result<(Restored, Option<PathBuf>)> {
+) -> Result<(RestoredServer, Option<PathBuf>)> {
     let target = Target::open(cluster)?;
     let options = RestoreOptions {
         backup,
@@ -108,7 +108,7 @@ impl Target {
     /// Where the caller restores the server's `server` and `store` directories.
     #[must_use]
     pub fn staging(&self) -> PathBuf {
-        self.paths.kept().join("restore.tmp")
+        self.paths.preserved_data().join("restore.tmp")
     }
 
     /// Moves the staged server into place. Returns the directory with the servers' previous data,
@@ -133,7 +133,7 @@ impl Target {
             "this is the backup of another cluster than {}; restore it under a new name",
             paths.name()
         );
-        write_atomically(&marker(paths), b"", PUBLIC)?;
+        write_atomically(&marker(paths), b"", PUBLIC_FILE_MODE)?;
         let previous = preserve::new_directory(paths, "before-restore");
         for server in &self.servers {
             let state = join::state_directory(paths, server);
@@ -151,7 +151,9 @@ impl Target {
                 }
             }
             // The server's existing backups stay in place and need these secrets.
-            secrets.iter().try_for_each(|(secret, path)| write_atomically(path, secret, SECRET))?;
+            secrets
+                .iter()
+                .try_for_each(|(secret, path)| write_atomically(path, secret, SECRET_FILE_MODE))?;
         }
         preserve::move_into(&paths.pki(), &previous)?;
         copy_keys(&join::state_directory(paths, self.server()).join("pki"), &paths.pki())?;
@@ -163,7 +165,10 @@ impl Target {
     /// are ignored; the next restore reports any leftover path.
     fn remove_staging(&self) {
         drop(fs::remove_dir_all(self.staging()));
-        drop(fs::remove_dir(self.paths.kept()).and_then(|()| fs::remove_dir(self.paths.root())));
+        drop(
+            fs::remove_dir(self.paths.preserved_data())
+                .and_then(|()| fs::remove_dir(self.paths.root())),
+        );
     }
 }
 
@@ -178,12 +183,16 @@ fn copy_keys(from: &Path, to: &Path) -> Result<()> {
         write_atomically(&to.join(name), read_text(&from.join(name))?.as_bytes(), mode)
     };
     for ca in ["ca", "store-ca", "front-proxy-ca"] {
-        copy(&format!("{ca}.crt"), PUBLIC)?;
-        copy(&format!("{ca}.key"), SECRET)?;
+        copy(&format!("{ca}.crt"), PUBLIC_FILE_MODE)?;
+        copy(&format!("{ca}.key"), SECRET_FILE_MODE)?;
     }
     let key = rcgen::KeyPair::from_pem(&read_text(&from.join("service-account.key"))?)
         .context("parse the ServiceAccount key")?;
-    write_atomically(&to.join("service-account.pub"), key.public_key_pem().as_bytes(), PUBLIC)?;
-    copy("service-account.key", SECRET)?;
-    copy("encryption.yaml", SECRET)
+    write_atomically(
+        &to.join("service-account.pub"),
+        key.public_key_pem().as_bytes(),
+        PUBLIC_FILE_MODE,
+    )?;
+    copy("service-account.key", SECRET_FILE_MODE)?;
+    copy("encryption.yaml", SECRET_FILE_MODE)
 }

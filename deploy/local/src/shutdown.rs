@@ -50,8 +50,7 @@ pub(super) enum StopReason {
 }
 
 /// A node's agent, which starts no container until the node is stopped.
-#[deprecated(note = "Agent=>AgentState")]
-pub(super) enum Agent {
+pub(super) enum AgentState {
     /// The agent exits when the session is dropped.
     Suspended(Session),
     /// The agent and the init that would restart it have received SIGSTOP.
@@ -67,7 +66,7 @@ fn report(node: &Node, message: &str) {
 
 /// Stops the containers of all nodes concurrently. The caller keeps the result until it has killed
 /// the nodes.
-pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Vec<Agent>> {
+pub(super) fn stop_all_containers(paths: &Paths, timeout: Duration) -> Result<Vec<AgentState>> {
     // Without a spec, no node has been started.
     let Ok(spec) = provision::read_spec(paths) else { return Ok(Vec::new()) };
     let nodes = spec.nodes();
@@ -90,31 +89,33 @@ pub(super) fn stop_containers(
     node: &Node,
     reason: StopReason,
     timeout: Duration,
-) -> Result<Agent> {
+) -> Result<AgentState> {
     let Some(init) = faults::init_pid(paths, node).filter(|_| !paths.is_simulated()) else {
-        return Ok(Agent::Absent);
+        return Ok(AgentState::Absent);
     };
     // This check also protects the host's own agent: an init sees the host's /run until it has set
     // up the node.
     if agent_pids(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
-        return Ok(Agent::Absent);
+        return Ok(AgentState::Absent);
     }
     // Hold the directory, because the PID may be reused if the node dies during the wait.
-    let Ok(run) = File::open(format!("/proc/{init}/root/run")) else { return Ok(Agent::Absent) };
+    let Ok(run) = File::open(format!("/proc/{init}/root/run")) else {
+        return Ok(AgentState::Absent);
+    };
     let run_root = PathBuf::from(format!("/proc/self/fd/{}", run.as_raw_fd()));
     let mut agent = match suspend(paths, node, &run_root.join("kontiki"), reason) {
-        Ok(session) => Agent::Suspended(session),
-        Err(_) => freeze(paths, node, init).map(|()| Agent::Frozen)?,
+        Ok(session) => AgentState::Suspended(session),
+        Err(_) => freeze(paths, node, init).map(|()| AgentState::Frozen)?,
     };
     let api_pods = match agent {
-        Agent::Frozen => read_pods(paths, node, reason).unwrap_or_default(),
+        AgentState::Frozen => read_pods(paths, node, reason).unwrap_or_default(),
         _ => ApiPods::default(),
     };
     if let Err(error) = terminate(paths, node, run_root, api_pods, timeout) {
         report(node, &format!("warning: {error:#}; sending SIGTERM to the pods' processes"));
         signal_pods(paths, node, timeout.min(FALLBACK_GRACE))?;
     }
-    if let (Agent::Suspended(session), StopReason::Maintenance) = (&mut agent, reason)
+    if let (AgentState::Suspended(session), StopReason::Maintenance) = (&mut agent, reason)
         && let Err(error) = session.send(Request::Release)
     {
         report(
@@ -187,7 +188,7 @@ fn read_pods(paths: &Paths, node: &Node, reason: StopReason) -> Result<ApiPods> 
     let client = |server: &Node| services::client_for_servers(paths, vec![server.api_server()]);
     let clients = servers.iter().map(client).collect::<Result<Vec<_>>>()?;
     let name = node.name.clone();
-    link::inside(&paths.link(), async move |_| {
+    link::run_in_namespace(&paths.link(), async move |_| {
         let (client, pods) =
             shutdown::list_pods(&clients, &name).await.context("no server responds")?;
         if reason != StopReason::ClusterShutdown {
@@ -211,7 +212,7 @@ fn terminate(
     let kubelet_root = paths.kubelet(&node.name);
     let namespace = faults::network_namespace(paths, node)?;
     let node = node.clone();
-    link::inside(&namespace, async move |_| {
+    link::run_in_namespace(&namespace, async move |_| {
         let runtime = if uses_containerd {
             let socket = run_root.join(Path::new(containerd::SOCKET).strip_prefix("/run")?);
             let endpoint = socket.to_string_lossy().parse().map_err(anyhow::Error::msg)?;

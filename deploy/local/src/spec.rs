@@ -91,15 +91,13 @@ pub enum IpFamily {
 impl IpFamily {
     /// Formats CIDRs as a flag value: `v4`, or `v4,v6` for dual-stack.
     #[must_use]
-    #[deprecated(note = "networks=>join_cidrs")]
-    pub fn networks(self, v4: &str, v6: &str) -> String {
+    pub fn join_cidrs(self, v4: &str, v6: &str) -> String {
         if self == Self::Dual { format!("{v4},{v6}") } else { v4.to_owned() }
     }
 
     /// Returns an IPv4 link address and, for dual-stack, the IPv6 address with the same host part.
     #[must_use]
-    #[deprecated(note = "on_link=>link_addresses")]
-    pub fn on_link(self, address: Ipv4Addr) -> Vec<IpAddr> {
+    pub fn link_addresses(self, address: Ipv4Addr) -> Vec<IpAddr> {
         let last_octet = u128::from(address.octets()[3]);
         let ipv6 =
             (self == Self::Dual).then(|| Ipv6Addr::from(u128::from(LINK_NETWORK_V6) | last_octet));
@@ -178,8 +176,7 @@ pub struct Mount {
     /// Whether later host mounts below the source path propagate into the node (kind's
     /// `HostToContainer`).
     #[serde(rename = "receives_mounts", default, skip_serializing_if = "std::ops::Not::not")]
-    #[deprecated(note = "receives_mounts=>propagates_from_host")]
-    pub receives_mounts: bool,
+    pub propagates_from_host: bool,
 }
 
 /// Maps `path` in a node to the host path that backs it, using the innermost matching mount. `None`
@@ -223,11 +220,9 @@ pub struct PortMapping {
     /// Listen address on the host.
     pub listen: IpAddr,
     #[serde(rename = "host")]
-    #[deprecated(note = "host=>host_port")]
-    pub host: u16,
+    pub host_port: u16,
     #[serde(rename = "node")]
-    #[deprecated(note = "node=>node_port")]
-    pub node: u16,
+    pub node_port: u16,
     /// UDP instead of TCP.
     #[serde(default, skip_serializing_if = "is_default")]
     pub udp: bool,
@@ -387,13 +382,13 @@ impl ClusterSpec {
     /// CIDRs of pods, separated by a comma.
     #[must_use]
     pub fn pod_cidrs(&self) -> String {
-        self.ip_family.networks(&self.settings.pod_cidr, &self.settings.pod_cidr_v6)
+        self.ip_family.join_cidrs(&self.settings.pod_cidr, &self.settings.pod_cidr_v6)
     }
 
     /// CIDRs of Services, separated by a comma.
     #[must_use]
     pub fn service_cidrs(&self) -> String {
-        self.ip_family.networks(&self.settings.service_cidr, &self.settings.service_cidr_v6)
+        self.ip_family.join_cidrs(&self.settings.service_cidr, &self.settings.service_cidr_v6)
     }
 
     /// The cluster IP of the `kubernetes` Service: the first address in the Service CIDR.

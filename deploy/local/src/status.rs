@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Result;
 use jiff::Timestamp;
-use kontiki_cluster::status::{self, Observed, Process, Report, Target, observe};
+use kontiki_cluster::status::{self, Observation, ProcessState, Report, Target, observe};
 
 use crate::{
     chaos::timeline,
@@ -26,12 +26,12 @@ pub fn report(name: &str) -> Result<Report> {
     let closed_ports =
         if host.supervised { service_ports::closed_ports(&paths) } else { Vec::new() };
     let mut running: Vec<_> =
-        host.servers().filter(|server| server.process == Process::Running).collect();
+        host.servers().filter(|server| server.process == ProcessState::Running).collect();
     running.sort_by_key(|server| !server.api_ready);
     let servers: Vec<String> =
         running.iter().filter_map(|server| Some(format!("https://{}", server.api?))).collect();
     let mut observed = match servers.first().cloned().filter(|_| link::is_up(&paths)) {
-        None => Observed::default(),
+        None => Observation::default(),
         Some(url) => link::run_on_node_network(&paths.clone(), async move || {
             let connect = |url: &str| services::client_for_servers(&paths, vec![url.to_owned()]);
             Box::pin(observe(&Target { url, servers, connect: &connect })).await
@@ -62,8 +62,8 @@ pub fn leader(name: &str) -> Result<Option<String>> {
 
 /// Samples the state for the timeline of `kontiki chaos run`. Does not wait for unresponsive
 /// members.
-pub fn sample(name: &str) -> Result<timeline::Observed> {
+pub fn sample(name: &str) -> Result<timeline::Sample> {
     let host = processes::observe(name)?;
-    let api = processes::query(&host, async |client| status::sample(&client).await);
-    Ok(timeline::Observed { host, api: api.ok() })
+    let api = processes::query(&host, async |client| status::sample_api_state(&client).await);
+    Ok(timeline::Sample { host, api: api.ok() })
 }

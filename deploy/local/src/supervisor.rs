@@ -268,7 +268,7 @@ async fn run_node_once(
     let log = open_log(&log_path)?;
     let log_start = crash_loop::log_size(&log_path);
     // The supervisor has raised its open file limit; nodes get the original one.
-    let open_files = open_files::before().map(|files| format!("--open-files={files}"));
+    let open_files = open_files::original_soft_limit().map(|files| format!("--open-files={files}"));
     let mut child = tokio::process::Command::new(this_program())
         .args(["node-launch", "--cluster", cluster, "--node", &node.name])
         .args(open_files)

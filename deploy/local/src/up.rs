@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use kontiki_host::output;
 use kontiki_node::files::read_text;
-use kontiki_pki::Pair;
+use kontiki_pki::CertificateKeyPair;
 
 use crate::{
     addons, containerd, crash_loop, down, egress, faults, join,
@@ -47,7 +47,7 @@ pub fn run(
         // Remove the new cluster: it holds no data yet, and its supervisor would keep the settings
         // that made it fail.
         Err(error) if is_new && crash_loop::check(paths, &spec.nodes()).is_err() => {
-            return Err(match down::run(&spec.name, down::Data::Delete) {
+            return Err(match down::run(&spec.name, down::DataPolicy::Delete) {
                 Ok(_) => error,
                 Err(cleanup) => anyhow!("{error:#}\nthe cluster could not be removed: {cleanup:#}"),
             });
@@ -71,7 +71,7 @@ fn write_kubeconfig(paths: &Paths, spec: &ClusterSpec, config: &Path) -> Result<
     // A CA rotation may be in progress. The supervisor applies it to `pki` and the kubeconfig under
     // the same lock.
     let _lock = lock::acquire(paths)?;
-    let administrator = Pair::read(&paths.pki(), "admin")?;
+    let administrator = CertificateKeyPair::read(&paths.pki(), "admin")?;
     let ca_pem = read_text(&paths.pki().join("ca.crt"))?;
     let context = spec.context();
     let server = format!("https://{}", spec.api_endpoint());
@@ -127,29 +127,29 @@ fn wait_until_ready(
         if joining.is_empty() {
             Ok(())
         } else {
-            join::issue_token(paths, &waiter.any_server(&servers)?, joining)
+            join::issue_token(paths, &waiter.wait_for_any_server(&servers)?, joining)
         }
     };
     admit(Role::Server)?;
-    waiter.servers(&servers)?;
+    waiter.wait_for_servers(&servers)?;
     let servers_ready_after = started_at.elapsed();
     if !is_new {
         // Take the lock, because a concurrent `kontiki up` may also be assigning names.
         let _lock = lock::acquire(paths)?;
-        join::assign_names(paths, spec, &waiter.any_server(&servers)?, nodes.clone())
+        join::assign_names(paths, spec, &waiter.wait_for_any_server(&servers)?, nodes.clone())
             .context("record the agents' names")?;
     }
     // Agents join last, so that they receive the full server list.
     admit(Role::Agent)?;
-    waiter.nodes(&nodes)?;
+    waiter.wait_for_nodes(&nodes)?;
     let replaced = upgrade::restart_outdated_nodes(paths, spec, stop_timeout, |node| {
         waiter.set_progress_prefix(format!("upgrading {}:", node.name));
-        waiter.servers(&servers)?;
-        waiter.nodes(&nodes)
+        waiter.wait_for_servers(&servers)?;
+        waiter.wait_for_nodes(&nodes)
     })?;
     addons::apply(paths, spec)?;
     if nodes.iter().all(|node| join::has_joined(paths, node)) {
-        join::delete_tokens(paths, &waiter.any_server(&servers)?, &nodes)?;
+        join::delete_tokens(paths, &waiter.wait_for_any_server(&servers)?, &nodes)?;
     }
     let state = if spec.settings.disable_default_cni { "registered" } else { "Ready" };
     let mut summary = vec![

@@ -68,7 +68,9 @@ mod tests {
 
     #[test]
     fn every_controller_has_an_identity() {
-        for name in kontiki_controllers::names().into_iter().chain([kontiki_autoscaler::CONTROLLER])
+        for name in kontiki_controllers::identity_names()
+            .into_iter()
+            .chain([kontiki_autoscaler::CONTROLLER])
         {
             assert!(
                 controllers::user(name).is_some(),

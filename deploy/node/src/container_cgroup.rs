@@ -50,8 +50,7 @@ fn parse(text: &str) -> Option<PathBuf> {
 
 /// Moves the processes of a cgroup into a child, and enables its controllers. Does nothing in a
 /// cgroup without processes, in the host's root cgroup and under cgroup v1.
-#[deprecated(note = "vacate=>enable_nesting")]
-pub fn vacate(cgroup: &Path) -> Result<()> {
+pub fn enable_nesting(cgroup: &Path) -> Result<()> {
     let directory = Path::new(MOUNT_POINT).join(cgroup);
     if !directory.join("cgroup.type").exists() || processes(&directory).is_empty() {
         return Ok(());

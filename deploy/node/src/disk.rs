@@ -6,8 +6,7 @@ use std::path::Path;
 const SUFFICIENT_FREE_BYTES: u64 = 10 << 30;
 
 /// Describes the file system of `directory` if it is nearly full.
-#[deprecated(note = "shortage=>describe_shortage")]
-pub fn shortage(directory: &Path) -> Option<String> {
+pub fn describe_shortage(directory: &Path) -> Option<String> {
     let stats = nix::sys::statvfs::statvfs(directory).ok()?;
     let bytes = [stats.blocks_available(), stats.blocks()]
         .map(|blocks| blocks.saturating_mul(stats.fragment_size()));

@@ -13,8 +13,7 @@ use kontiki_store::tls::ReloadingCert;
 use rustls::crypto::ring;
 
 /// Paths of a PEM certificate and its private key.
-#[deprecated(note = "Pair=>CertKeyPaths")]
-pub type Pair = (PathBuf, PathBuf);
+pub type CertKeyPaths = (PathBuf, PathBuf);
 
 pub fn read(path: &Path) -> Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("read {}", path.display()))
@@ -25,7 +24,7 @@ pub fn read_text(path: &Path) -> Result<String> {
 }
 
 /// Loads a certificate that is reloaded when its files change, so that a renewal needs no restart.
-pub fn reloading_certificate((certificate, key): &Pair) -> Result<Arc<ReloadingCert>> {
+pub fn reloading_certificate((certificate, key): &CertKeyPaths) -> Result<Arc<ReloadingCert>> {
     let provider = Arc::new(ring::default_provider());
     let loaded = ReloadingCert::new(certificate.clone(), key.clone(), provider);
     loaded.with_context(|| format!("use {} with {}", certificate.display(), key.display()))
@@ -47,8 +46,7 @@ pub(crate) fn reloading_ca(path: &Path) -> Result<Reloading<String>> {
 
 /// Restricts a data directory to its owner: it holds the cluster's objects or the containers'
 /// files.
-#[deprecated(note = "restrict=>restrict_to_owner")]
-pub fn restrict(directory: &Path) {
+pub fn restrict_to_owner(directory: &Path) {
     if let Err(error) = fs::set_permissions(directory, fs::Permissions::from_mode(0o700)) {
         tracing::warn!(
             directory = %directory.display(),

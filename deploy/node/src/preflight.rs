@@ -31,32 +31,30 @@ pub const MODULES: [&str; 5] = ["overlay", "bridge", "veth", "nf_tables", "nf_co
 const CAPABILITIES: [(&str, u32); 2] = [("CAP_NET_ADMIN", 12), ("CAP_SYS_ADMIN", 21)];
 
 /// A requirement that the host does not meet.
-#[deprecated(note = "Missing=>MissingRequirement")]
-pub struct Missing {
+pub struct MissingRequirement {
     /// A noun phrase, such as "the program nft".
-    #[deprecated(note = "what=>description")]
-    pub what: String,
+    pub description: String,
     /// Instructions for meeting the requirement.
     pub remedy: String,
 }
 
 /// Prepares and checks the host. The error lists everything that is missing and how to get it.
 pub fn check() -> Result<()> {
-    report(&missing_capabilities())?;
+    ensure_none_missing(&missing_capabilities())?;
     let modprobe_output = load_modules();
     let mut missing = missing_programs();
     let file_systems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
     // In a user namespace modprobe fails, and the kernel loads the module at the first mount.
     if !file_systems.lines().any(|line| line.ends_with("\toverlay")) && !user_namespace::is_inside()
     {
-        missing.push(Missing {
-            what: "the kernel's overlay file system".to_owned(),
+        missing.push(MissingRequirement {
+            description: "the kernel's overlay file system".to_owned(),
             remedy: modprobe_output,
         });
     }
     missing.extend(missing_cgroups().into_iter().filter(|_| !tolerates_missing_controllers()));
-    report(&missing)?;
-    crate::container_cgroup::vacate(Path::new(""))
+    ensure_none_missing(&missing)?;
+    crate::container_cgroup::enable_nesting(Path::new(""))
 }
 
 /// Whether a node runs without some cgroup controllers. In a user namespace it has only those that
@@ -69,7 +67,7 @@ pub fn tolerates_missing_controllers() -> bool {
 /// The capabilities that a node needs and this process lacks, as root does in a container that is
 /// not privileged.
 #[must_use]
-pub fn missing_capabilities() -> Vec<Missing> {
+pub fn missing_capabilities() -> Vec<MissingRequirement> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status
         .lines()
@@ -79,8 +77,8 @@ pub fn missing_capabilities() -> Vec<Missing> {
     let remedy =
         "start the container with --privileged, or do not restrict the service's capabilities";
     absent
-        .map(|(name, _)| Missing {
-            what: format!("the capability {name}"),
+        .map(|(name, _)| MissingRequirement {
+            description: format!("the capability {name}"),
             remedy: remedy.to_owned(),
         })
         .collect()
@@ -89,10 +87,10 @@ pub fn missing_capabilities() -> Vec<Missing> {
 /// A file system for `directory` that can hold containers' writable layers, unless it has one. The
 /// directory need not exist.
 #[must_use]
-pub fn missing_file_system(directory: &Path) -> Option<Missing> {
+pub fn missing_file_system(directory: &Path) -> Option<MissingRequirement> {
     let file_system = directory.ancestors().find_map(|ancestor| statfs(ancestor).ok())?;
-    (file_system.filesystem_type() == OVERLAYFS_SUPER_MAGIC).then(|| Missing {
-        what: format!(
+    (file_system.filesystem_type() == OVERLAYFS_SUPER_MAGIC).then(|| MissingRequirement {
+        description: format!(
             "a file system other than overlayfs for the containers' files in {}",
             directory.display()
         ),
@@ -101,11 +99,10 @@ pub fn missing_file_system(directory: &Path) -> Option<Missing> {
 }
 
 /// Fails unless `missing` is empty.
-#[deprecated(note = "report=>ensure_none_missing")]
-pub fn report(missing: &[Missing]) -> Result<()> {
+pub fn ensure_none_missing(missing: &[MissingRequirement]) -> Result<()> {
     let lines: Vec<String> = missing
         .iter()
-        .map(|Missing { what: description, remedy }| format!("{description} ({remedy})"))
+        .map(|MissingRequirement { description, remedy }| format!("{description} ({remedy})"))
         .collect();
     if lines.is_empty() {
         Ok(())
@@ -116,12 +113,12 @@ pub fn report(missing: &[Missing]) -> Result<()> {
 
 /// The programs that a node runs and that are not in [`search_path`].
 #[must_use]
-pub fn missing_programs() -> Vec<Missing> {
+pub fn missing_programs() -> Vec<MissingRequirement> {
     PROGRAMS
         .into_iter()
         .filter(|program| !environment::has_program(program.name))
-        .map(|Program { name, debian_package, rhel_package }| Missing {
-            what: format!("the program {name}"),
+        .map(|Program { name, debian_package, rhel_package }| MissingRequirement {
+            description: format!("the program {name}"),
             remedy: format!(
                 "Debian and Ubuntu: apt-get install {debian_package}; RHEL: dnf install \
                  {rhel_package}"
@@ -132,15 +129,18 @@ pub fn missing_programs() -> Vec<Missing> {
 
 /// The unavailable cgroup controllers among those that enforce pod limits.
 #[must_use]
-pub fn missing_cgroups() -> Vec<Missing> {
+pub fn missing_cgroups() -> Vec<MissingRequirement> {
     let Ok(hierarchies) = Hierarchies::detect("/") else {
         let remedy = "mount -t cgroup2 cgroup2 /sys/fs/cgroup".to_owned();
-        return vec![Missing { what: "a mounted cgroup hierarchy".to_owned(), remedy }];
+        return vec![MissingRequirement {
+            description: "a mounted cgroup hierarchy".to_owned(),
+            remedy,
+        }];
     };
     let controllers = hierarchies.missing_controllers().into_iter();
     controllers
-        .map(|missing| Missing {
-            what: format!("the {} cgroup controller", missing.name),
+        .map(|missing| MissingRequirement {
+            description: format!("the {} cgroup controller", missing.name),
             remedy: missing.remedy,
         })
         .collect()

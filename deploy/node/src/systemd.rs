@@ -12,8 +12,7 @@ const SOCKET: &str = "NOTIFY_SOCKET";
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the service is ready, if systemd started it.
-#[deprecated(note = "ready=>notify_ready")]
-pub fn ready() {
+pub fn notify_ready() {
     if let Some(socket) = std::env::var_os(SOCKET).filter(|socket| !socket.is_empty())
         && let Err(error) = notify(&socket)
     {

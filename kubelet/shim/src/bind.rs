@@ -19,8 +19,7 @@ use nix::{
 };
 
 /// Bind-mounts a directory. `arguments` are the source, the target and the mount propagation.
-#[deprecated(note = "run=>bind_mount")]
-pub fn run(arguments: &[String]) -> anyhow::Result<()> {
+pub fn bind_mount(arguments: &[String]) -> anyhow::Result<()> {
     let [source, target, propagation] = arguments else {
         bail!("usage: kontiki-shim --bind SOURCE TARGET PROPAGATION")
     };

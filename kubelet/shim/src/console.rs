@@ -37,8 +37,7 @@ impl Console {
 
     /// Receives the terminal without blocking. Call it after the container is created, when the
     /// message is already queued.
-    #[deprecated(note = "terminal=>receive_terminal")]
-    pub fn terminal(&self) -> io::Result<OwnedFd> {
+    pub fn receive_terminal(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _): (UnixStream, _) = self.listener.accept()?;
         stream.set_nonblocking(true)?;

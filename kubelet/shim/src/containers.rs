@@ -53,7 +53,7 @@ impl Containers {
         }
         let log = open_log(&request.log_path)?;
         let launched = launch::launch(&request)?;
-        let started_at = status::nanoseconds(Timestamp::now());
+        let started_at = status::unix_nanoseconds(Timestamp::now());
         let status = ContainerStatus {
             id: request.id.clone(),
             pid: launched.pid.as_raw(),
@@ -187,8 +187,7 @@ impl Containers {
     }
 
     /// Records the exit and returns the final status, if the process was a container's init.
-    #[deprecated(note = "exited=>record_exit")]
-    pub fn exited(&mut self, exit: ProcessExit) -> Option<ContainerStatus> {
+    pub fn record_exit(&mut self, exit: ProcessExit) -> Option<ContainerStatus> {
         let container =
             self.0.values_mut().find(|container| container.status.pid == exit.pid.as_raw())?;
         if let (true, Some(cgroup)) = (container.shares_processes, &container.memory_cgroup) {
@@ -197,7 +196,13 @@ impl Containers {
         container.outputs.drain(..).for_each(|output| output.finish(&mut container.log));
         container.stdin = None;
         let oom_kills = container.memory_cgroup.as_deref().map_or(0, status::oom_kills);
-        status::end(&mut container.status, exit.code, exit.signal, oom_kills, Timestamp::now());
+        status::set_exited(
+            &mut container.status,
+            exit.code,
+            exit.signal,
+            oom_kills,
+            Timestamp::now(),
+        );
         write_status(&container.status_path, &container.status, true);
         Some(container.status.clone())
     }

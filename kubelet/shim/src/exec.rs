@@ -22,7 +22,7 @@ use crate::{
     executor::ShimExecutor,
     launch::{STATE_DIRECTORY, describe_error},
     sandbox, seccomp,
-    users::Identity,
+    users::Credentials,
 };
 
 /// File for the OCI process spec. Commands are started one at a time, so a fixed name suffices.
@@ -51,9 +51,10 @@ fn spawn(
 ) -> Result<ExecChild, Box<dyn Error + Send + Sync>> {
     let config: Value = serde_json::from_slice(&fs::read(bundle.join("config.json"))?)?;
     let mut process = process_spec(&config, request);
-    let identity = Identity::take(&config["linux"]["namespaces"], &mut process)?;
+    let identity = Credentials::extract(&config["linux"]["namespaces"], &mut process)?;
     fs::write(PROCESS_SPEC_FILE, serde_json::to_vec(&process)?)?;
-    let executor = ShimExecutor { filter: seccomp::compile_from_config(&config)?, identity };
+    let executor =
+        ShimExecutor { filter: seccomp::compile_from_config(&config)?, credentials: identity };
     let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
         .with_executor(executor)
         .with_root_path(STATE_DIRECTORY)?;
@@ -64,7 +65,7 @@ fn spawn(
             builder.as_tenant().with_process(Some(PROCESS_SPEC_FILE)).with_detach(true).build()?;
         return Ok(ExecChild {
             pid: Pid::from_raw(pid.as_raw()),
-            terminal: Some(console.terminal()?),
+            terminal: Some(console.receive_terminal()?),
         });
     }
     let mut descriptors = descriptors.into_iter();

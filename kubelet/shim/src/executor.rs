@@ -22,7 +22,7 @@ use nix::{
     unistd::{AccessFlags, access, execvpe},
 };
 
-use crate::{seccomp::Filter, users::Identity};
+use crate::{seccomp::Filter, users::Credentials};
 
 /// Executes the process of an OCI spec.
 #[derive(Clone)]
@@ -31,20 +31,19 @@ pub struct ShimExecutor {
     pub filter: Option<Filter>,
     /// The user namespace and credentials to switch to before `exec`, when libcontainer does not do
     /// so.
-    #[deprecated(note = "identity=>credentials")]
-    pub identity: Option<Identity>,
+    pub credentials: Option<Credentials>,
 }
 
 impl Executor for ShimExecutor {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         reset_signals();
-        if let Some(identity) = &self.identity {
+        if let Some(identity) = &self.credentials {
             let rejection = |error| {
                 ExecutorError::Execution(
                     format!("cannot enter the pod's user namespace: {error:#}").into(),
                 )
             };
-            identity.assume(self.filter.as_ref()).map_err(rejection)?;
+            identity.apply(self.filter.as_ref()).map_err(rejection)?;
         } else if let Some(filter) = &self.filter {
             let rejection = |errno| {
                 ExecutorError::Execution(

@@ -60,7 +60,8 @@ fn create_and_start(
     fs::create_dir_all(STATE_DIRECTORY)?;
     remove_state(&request.id);
     let config: Value = serde_json::from_slice(&fs::read(request.bundle.join("config.json"))?)?;
-    let executor = ShimExecutor { filter: seccomp::compile_from_config(&config)?, identity: None };
+    let executor =
+        ShimExecutor { filter: seccomp::compile_from_config(&config)?, credentials: None };
     let builder = ContainerBuilder::new(request.id.clone(), SyscallType::default())
         .with_executor(executor)
         .with_root_path(STATE_DIRECTORY)?;
@@ -69,7 +70,7 @@ fn create_and_start(
         let builder = builder.with_console_socket(Some(console.path()));
         let mut container = builder.as_init(&request.bundle).with_systemd(false).build()?;
         let pid = init_pid(&container)?;
-        let terminal = console.terminal().map_err(|error| kill_init(pid, error.into()))?;
+        let terminal = console.receive_terminal().map_err(|error| kill_init(pid, error.into()))?;
         container.start().map_err(|error| kill_init(pid, error.into()))?;
         set_nonblocking(&terminal)?;
         return Ok(StartedContainer { pid, outputs: vec![("stdout", terminal)], stdin: None });

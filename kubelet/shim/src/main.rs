@@ -55,7 +55,7 @@ fn run() -> anyhow::Result<()> {
     let rest: Vec<String> =
         arguments.map(|argument| argument.to_string_lossy().into_owned()).collect();
     match first.to_str() {
-        Some("--bind") => return bind::run(&rest),
+        Some("--bind") => return bind::bind_mount(&rest),
         Some("--propagate") => return bind::propagate(&rest),
         Some("--make-folder") => return bind::create_directory(&rest),
         Some("--hold-sockets") => return Ok(socket_holder::run()?),

@@ -307,7 +307,7 @@ impl Server {
                 // When PID 1 exits, the kernel kills all containers in its namespace.
                 self.is_shutting_down = true;
             }
-            if let Some(status) = self.containers.exited(exit) {
+            if let Some(status) = self.containers.record_exit(exit) {
                 self.notify_watchers(&Reply::Exited(status));
             }
             self.report_command_exit(pid, if signal == 0 { code } else { 128 + signal });

@@ -13,10 +13,15 @@ use jiff::Timestamp;
 use kontiki_shim::protocol::ContainerStatus;
 
 /// Records the exit code or terminating signal of a container's init in its status.
-#[deprecated(note = "end=>set_exited")]
-pub fn end(status: &mut ContainerStatus, code: i32, signal: i32, oom_kills: u64, now: Timestamp) {
+pub fn set_exited(
+    status: &mut ContainerStatus,
+    code: i32,
+    signal: i32,
+    oom_kills: u64,
+    now: Timestamp,
+) {
     status.pid = 0;
-    status.finished_at = nanoseconds(now);
+    status.finished_at = unix_nanoseconds(now);
     status.signal = signal;
     status.exit_code = if signal == 0 { code } else { 128 + signal };
     status.reason = match (status.exit_code, oom_kills) {
@@ -28,8 +33,7 @@ pub fn end(status: &mut ContainerStatus, code: i32, signal: i32, oom_kills: u64,
 }
 
 /// Nanoseconds since the epoch.
-#[deprecated(note = "nanoseconds=>unix_nanoseconds")]
-pub fn nanoseconds(now: Timestamp) -> i64 {
+pub fn unix_nanoseconds(now: Timestamp) -> i64 {
     i64::try_from(now.as_nanosecond()).unwrap_or(i64::MAX)
 }
 
@@ -80,7 +84,7 @@ mod tests {
         ];
         for ((code, signal, kills), (exit_code, reason)) in cases {
             let mut status = ContainerStatus { pid: 7, ..ContainerStatus::default() };
-            end(&mut status, code, signal, kills, Timestamp::UNIX_EPOCH);
+            set_exited(&mut status, code, signal, kills, Timestamp::UNIX_EPOCH);
             assert_eq!(
                 (status.exit_code, status.reason.as_str(), status.pid),
                 (exit_code, reason, 0)

@@ -67,8 +67,7 @@ pub fn enter(
 
 /// The credentials of an exec command in a pod with a user namespace.
 #[derive(Clone)]
-#[deprecated(note = "Identity=>Credentials")]
-pub struct Identity {
+pub struct Credentials {
     namespace: Arc<File>,
     user: Uid,
     group: Gid,
@@ -78,11 +77,10 @@ pub struct Identity {
     no_new_privileges: bool,
 }
 
-impl Identity {
+impl Credentials {
     /// Extracts the credentials from `process`, and replaces them with those needed to enter the
     /// user namespace. `None` if the pod has no user namespace.
-    #[deprecated(note = "take=>extract")]
-    pub fn take(namespaces: &Value, process: &mut Value) -> io::Result<Option<Self>> {
+    pub fn extract(namespaces: &Value, process: &mut Value) -> io::Result<Option<Self>> {
         let is_user_namespace = |namespace: &Value| namespace["type"] == "user";
         if !namespaces.as_array().is_some_and(|namespaces| namespaces.iter().any(is_user_namespace))
         {
@@ -119,8 +117,7 @@ impl Identity {
     /// Enters the user namespace, switches to these credentials and installs `filter`. The kernel
     /// accepts a filter only from the namespace's root or with `no_new_privs`, which determines the
     /// order.
-    #[deprecated(note = "assume=>apply")]
-    pub fn assume(&self, filter: Option<&Filter>) -> anyhow::Result<()> {
+    pub fn apply(&self, filter: Option<&Filter>) -> anyhow::Result<()> {
         setns(&*self.namespace, CloneFlags::CLONE_NEWUSER)?;
         let current = caps::read(None, CapSet::Bounding)?;
         let dropped = current

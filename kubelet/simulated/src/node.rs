@@ -3,8 +3,7 @@
 use serde_json::{Value, json};
 
 /// What distinguishes simulated nodes.
-#[deprecated(note = "Machine=>NodeDetails")]
-pub struct Machine<'a> {
+pub struct NodeDetails<'a> {
     pub name: &'a str,
     pub address: &'a str,
     /// 32 hexadecimal digits.
@@ -15,7 +14,7 @@ pub struct Machine<'a> {
 
 /// The status of a healthy node.
 #[must_use]
-pub fn status(machine: &Machine<'_>, now: &str) -> Value {
+pub fn status(machine: &NodeDetails<'_>, now: &str) -> Value {
     let resources = json!({
         "cpu": "32",
         "memory": "128Gi",

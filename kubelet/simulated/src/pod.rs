@@ -27,8 +27,7 @@ impl Stage {
 }
 
 /// What distinguishes the statuses of pods.
-#[deprecated(note = "Facts=>PodDetails")]
-pub struct Facts<'a> {
+pub struct PodDetails<'a> {
     pub uid: &'a str,
     pub host_ip: &'a str,
     pub pod_ip: &'a str,
@@ -52,7 +51,7 @@ pub struct Container<'a> {
 
 /// The strategic merge patch of the status with which a pod reaches `stage`.
 #[must_use]
-pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
+pub fn patch(pod: &PodDetails<'_>, stage: Stage, now: &str) -> Value {
     let unready: Vec<&str> = pod.containers.iter().map(|container| container.name).collect();
     let unready = format!("containers with unready status: [{}]", unready.join(" "));
     let (phase, reason, message) = match stage {
@@ -108,7 +107,7 @@ pub fn patch(pod: &Facts<'_>, stage: Stage, now: &str) -> Value {
     json!({"metadata": {"uid": pod.uid}, "status": status})
 }
 
-fn init_container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
+fn init_container(pod: &PodDetails<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
     if stage != Stage::Running || spec.is_sidecar {
         return container(pod, spec, stage, now);
     }
@@ -117,7 +116,7 @@ fn init_container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str
     status
 }
 
-fn container(pod: &Facts<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
+fn container(pod: &PodDetails<'_>, spec: &Container<'_>, stage: Stage, now: &str) -> Value {
     let is_running = stage == Stage::Running;
     let id = format!("simulated://{}", pod.uid);
     let mut status = json!({

@@ -59,8 +59,7 @@ pub struct AnonymousVolume {
 }
 
 impl Request {
-    #[deprecated(note = "of=>from_annotation")]
-    pub fn of(pod: &Pod) -> Option<serde_json::Result<Self>> {
+    pub fn from_annotation(pod: &Pod) -> Option<serde_json::Result<Self>> {
         annotation(pod, ANNOTATION).map(serde_json::from_str)
     }
 
@@ -90,8 +89,7 @@ pub fn directory_name(path: &Path) -> String {
 }
 
 /// The pod's [`VOLUME`].
-#[deprecated(note = "storage=>storage_volume")]
-pub fn storage(pod: &Pod) -> Option<&Volume> {
+pub fn storage_volume(pod: &Pod) -> Option<&Volume> {
     pod.spec.as_ref()?.volumes.iter().flatten().find(|volume| volume.name == VOLUME)
 }
 
@@ -107,9 +105,9 @@ pub fn legacy_container(pod: &Pod) -> Option<&ContainerSpec> {
 }
 
 /// Whether a replacement of the pod would start without the data of its anonymous volumes.
-#[deprecated(note = "are_tied_to=>data_is_tied_to")]
-pub fn are_tied_to(pod: &Pod) -> bool {
-    legacy_container(pod).is_some() || storage(pod).is_some_and(|volume| volume.empty_dir.is_some())
+pub fn data_is_tied_to(pod: &Pod) -> bool {
+    legacy_container(pod).is_some()
+        || storage_volume(pod).is_some_and(|volume| volume.empty_dir.is_some())
 }
 
 /// The key of the retained layer of the pod `uid` in `pod`'s namespace, which keeps other
@@ -124,7 +122,8 @@ pub fn layer_key(pod: &Pod, uid: &str) -> Option<String> {
 /// predecessors.
 pub fn retained_layers(pod: &Pod) -> Vec<RetainedLayer> {
     let Some(spec) = legacy_container(pod) else {
-        let predecessors = Request::of(pod).and_then(Result::ok).unwrap_or_default().predecessors;
+        let predecessors =
+            Request::from_annotation(pod).and_then(Result::ok).unwrap_or_default().predecessors;
         return predecessors
             .iter()
             .filter_map(|uid| layer_key(pod, uid))

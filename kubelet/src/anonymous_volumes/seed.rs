@@ -20,7 +20,7 @@ use nix::{
 use super::{AnonymousVolume, directory_name};
 use crate::{
     disk,
-    images::tree::{self, Files},
+    images::tree::{self, FileStrategy},
     runtime::embedded,
     walk,
 };
@@ -117,7 +117,7 @@ fn publish(source: Option<&Path>, target: &Path, empty_mode: u32) -> io::Result<
         fs::remove_dir_all(&staging)?;
     }
     match source {
-        Some(source) => tree::duplicate(source, &staging, Files::Copy)?,
+        Some(source) => tree::duplicate(source, &staging, FileStrategy::Copy)?,
         None => fs::create_dir(&staging)
             .and_then(|()| fs::set_permissions(&staging, Permissions::from_mode(empty_mode)))?,
     }

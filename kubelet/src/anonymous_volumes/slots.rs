@@ -45,8 +45,7 @@ impl Record {
 }
 
 /// The slot and the UID of each pod in `pods_directory` that has had a slot of `claim`.
-#[deprecated(note = "recorded=>list_recorded")]
-pub fn recorded(pods_directory: &Path, claim: &str) -> io::Result<Vec<(usize, String)>> {
+pub fn list_recorded(pods_directory: &Path, claim: &str) -> io::Result<Vec<(usize, String)>> {
     let mut slots = Vec::new();
     for entry in fs::read_dir(pods_directory)? {
         let entry = entry?;

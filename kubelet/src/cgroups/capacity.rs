@@ -84,7 +84,7 @@ fn memory_headroom(cgroup: &Path) -> Option<u64> {
 fn enclosing_cgroups(hierarchies: &Hierarchies) -> Vec<PathBuf> {
     let node_cgroups = ["cpu", "cpuset", "memory"]
         .into_iter()
-        .filter_map(|controller| hierarchies.folder(controller, ""));
+        .filter_map(|controller| hierarchies.directory(controller, ""));
     let directories = node_cgroups.chain(process_cgroups(hierarchies)).collect::<Vec<_>>();
     let with_ancestors = |directory: &PathBuf| {
         let cgroups = directory.ancestors().take_while(|cgroup| *cgroup != Path::new("/sys/fs"));

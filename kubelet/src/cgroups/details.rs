@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 use super::{hierarchy::Hierarchies, table::Version};
 use crate::{
     disk::device_name,
-    runtime::{CgroupDetails, DiskUsage, Transfer},
+    runtime::{CgroupDetails, DiskIo, IoCounters},
 };
 
 /// Maximum number of processes to inspect, so that a large container does not delay the caller.
@@ -72,7 +72,7 @@ fn weight_to_shares(weight: u64) -> u64 {
     2 + weight.saturating_sub(1) * 262_142 / 9999
 }
 
-fn disk_usage(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskUsage> {
+fn disk_usage(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<DiskIo> {
     let [bytes, operations] = match version {
         Version::V1 => ["io_service_bytes", "io_serviced"].map(|name| {
             sum_counters(
@@ -88,10 +88,10 @@ fn disk_usage(version: Version, read: impl Fn(&str, &str) -> String) -> Vec<Disk
     let usage = |(device_number, bytes): ((u32, u32), [u64; 2])| {
         let operations = operations.get(&device_number).copied().unwrap_or_default();
         let transfer =
-            |index: usize| Transfer { bytes: bytes[index], operations: operations[index] };
-        DiskUsage {
+            |index: usize| IoCounters { bytes: bytes[index], operations: operations[index] };
+        DiskIo {
             device: device_name(device_number),
-            number: device_number,
+            device_number,
             read: transfer(0),
             written: transfer(1),
         }
@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(found, disk_usage(Version::V2, read));
         assert_eq!(
             (found[0].written, found[1].device.as_str()),
-            (Transfer { bytes: 20, operations: 3 }, "4095:7")
+            (IoCounters { bytes: 20, operations: 3 }, "4095:7")
         );
     }
 

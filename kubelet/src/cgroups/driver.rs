@@ -43,7 +43,7 @@ impl CgroupDriver {
                 "the cgroup driver is systemd, but this machine does not run systemd"
             );
             ensure!(
-                hierarchies.absolute("") == Path::new("/"),
+                hierarchies.absolute_path("") == Path::new("/"),
                 "the cgroup driver systemd cannot be used with --cgroup-root"
             );
         }
@@ -81,7 +81,8 @@ impl CgroupDriver {
         name: &str,
         resources: &Resources,
     ) -> Result<()> {
-        hierarchies.apply(&self.path(name), &table::update(hierarchies.version(), resources))?;
+        hierarchies
+            .apply(&self.path(name), &table::update_settings(hierarchies.version(), resources))?;
         if self == Self::Systemd {
             slices::set_limits(
                 name,
@@ -120,7 +121,10 @@ impl CgroupDriver {
         hierarchies.remove(&path)?;
         for hierarchy in TRACKING_HIERARCHIES {
             // Ignore errors: most machines do not mount these hierarchies.
-            let _ = fs::remove_dir(format!("{hierarchy}{}", hierarchies.absolute(&path).display()));
+            let _ = fs::remove_dir(format!(
+                "{hierarchy}{}",
+                hierarchies.absolute_path(&path).display()
+            ));
         }
         Ok(())
     }
@@ -130,8 +134,8 @@ impl CgroupDriver {
         let pods = self.path("kubepods");
         NodeStats {
             pods: hierarchies.usage(&pods),
-            pods_since: hierarchies.created_at(&pods),
-            system: hierarchies.own().map(|system| SystemCgroupStats {
+            pods_created_at: hierarchies.created_at(&pods),
+            system: hierarchies.rooted_at_current_cgroup().map(|system| SystemCgroupStats {
                 usage: system.usage(""),
                 created_at: system.created_at(""),
             }),

@@ -54,8 +54,7 @@ impl Hierarchies {
     }
 
     /// The same hierarchies, rooted at this process's cgroup; `None` if that is the root cgroup.
-    #[deprecated(note = "own=>rooted_at_current_cgroup")]
-    pub fn own(&self) -> Option<Hierarchies> {
+    pub fn rooted_at_current_cgroup(&self) -> Option<Hierarchies> {
         let root =
             parse_process_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?, self.version)?;
         Some(Hierarchies { root, ..self.clone() })
@@ -64,7 +63,7 @@ impl Hierarchies {
     /// A cgroup's creation time, approximated by its mtime, in nanoseconds since the epoch.
     pub fn created_at(&self, path: &str) -> i64 {
         let times = self
-            .folders(path)
+            .directories(path)
             .into_iter()
             .filter_map(|(_, directory)| fs::metadata(directory).ok());
         times.map(|directory| directory.mtime().saturating_mul(1_000_000_000)).min().unwrap_or(0)
@@ -75,14 +74,12 @@ impl Hierarchies {
     }
 
     /// A cgroup's absolute path within the hierarchies, as required for OCI's `cgroupsPath`.
-    #[deprecated(note = "absolute=>absolute_path")]
-    pub fn absolute(&self, path: &str) -> PathBuf {
+    pub fn absolute_path(&self, path: &str) -> PathBuf {
         Path::new("/").join(&self.root).join(path.trim_matches('/'))
     }
 
     /// A cgroup's directory in the hierarchy of `controller`.
-    #[deprecated(note = "folder=>directory")]
-    pub fn folder(&self, controller: &str, path: &str) -> Option<PathBuf> {
+    pub fn directory(&self, controller: &str, path: &str) -> Option<PathBuf> {
         let mount_point = self.mount_point(controller)?;
         Some(mount_point.join(&self.root).join(path.trim_matches('/')))
     }
@@ -97,8 +94,7 @@ impl Hierarchies {
     }
 
     /// Each hierarchy's mount point and the cgroup's directory in it.
-    #[deprecated(note = "folders=>directories")]
-    pub fn folders(&self, path: &str) -> Vec<(PathBuf, PathBuf)> {
+    pub fn directories(&self, path: &str) -> Vec<(PathBuf, PathBuf)> {
         self.mounted
             .iter()
             .map(|hierarchy| (hierarchy.mount_point.clone(), self.directory_in(hierarchy, path)))
@@ -107,8 +103,7 @@ impl Hierarchies {
 
     /// The cgroup's directory by hierarchy name. Co-mounted controllers, such as `cpu,cpuacct`, are
     /// also listed individually.
-    #[deprecated(note = "named=>directories_by_name")]
-    pub fn named(&self, path: &str) -> Vec<(String, PathBuf)> {
+    pub fn directories_by_name(&self, path: &str) -> Vec<(String, PathBuf)> {
         let mut named = Vec::new();
         for hierarchy in &self.mounted {
             let directory = self.directory_in(hierarchy, path);
@@ -150,7 +145,7 @@ impl Hierarchies {
 
     fn write_settings(&self, path: &str, settings: &[Setting]) -> io::Result<()> {
         for setting in settings {
-            let Some(directory) = self.folder(setting.controller, path) else {
+            let Some(directory) = self.directory(setting.controller, path) else {
                 tracing::debug!(
                     controller = setting.controller,
                     "controller is not mounted; its limit is not enforced"
@@ -176,12 +171,12 @@ impl Hierarchies {
 
     /// Whether a cgroup or one of its descendants contains a process.
     pub fn is_populated(&self, path: &str) -> bool {
-        self.folders(path).iter().any(|(_, directory)| has_process(directory))
+        self.directories(path).iter().any(|(_, directory)| has_process(directory))
     }
 
     /// Kills all processes in a cgroup and its descendants.
     pub fn kill(&self, path: &str) {
-        for (_, directory) in self.folders(path) {
+        for (_, directory) in self.directories(path) {
             kill_tree(&directory);
         }
     }
@@ -191,7 +186,7 @@ impl Hierarchies {
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let _timer = metrics::time_cgroup_operation("destroy");
         let deadline = Instant::now() + REMOVE_TIMEOUT;
-        for (_, directory) in self.folders(path) {
+        for (_, directory) in self.directories(path) {
             while let Err(error) = remove_tree(&directory) {
                 if Instant::now() > deadline {
                     return Err(error);
@@ -298,7 +293,7 @@ fn parse_process_cgroup(text: &str, version: Version) -> Option<PathBuf> {
 fn find_hierarchies(mounts: Vec<MountInfo>) -> (Version, Vec<Hierarchy>) {
     let mut v1: Vec<Hierarchy> = Vec::new();
     let mut v2: Vec<Hierarchy> = Vec::new();
-    for MountInfo { point: mount_point, fs_type: entry_type, super_options, .. } in mounts {
+    for MountInfo { mount_point, fs_type: entry_type, super_options, .. } in mounts {
         let controllers: Vec<String> = super_options
             .split(',')
             .filter(|option| CONTROLLERS.contains(option))
@@ -394,18 +389,18 @@ mod tests {
         let (version, mounted) = parse_mounts(V1);
         let hierarchies = Hierarchies { version, mounted, root: "kontiki/dev/server-1".into() };
         let directory = hierarchies
-            .folder("cpuacct", "kubepods/pod1")
+            .directory("cpuacct", "kubepods/pod1")
             .map(|path| path.to_string_lossy().into_owned());
         assert_eq!(
             directory.as_deref(),
             Some("/sys/fs/cgroup/cpu,cpuacct/kontiki/dev/server-1/kubepods/pod1")
         );
         let named: Vec<_> =
-            hierarchies.named("kubepods").into_iter().map(|(name, _)| name).collect();
+            hierarchies.directories_by_name("kubepods").into_iter().map(|(name, _)| name).collect();
         assert_eq!(named, ["cpu", "cpuacct", "cpu,cpuacct", "memory"]);
-        assert_eq!(hierarchies.folder("pids", "kubepods"), None);
+        assert_eq!(hierarchies.directory("pids", "kubepods"), None);
         assert_eq!(
-            hierarchies.absolute("/kubepods/"),
+            hierarchies.absolute_path("/kubepods/"),
             PathBuf::from("/kontiki/dev/server-1/kubepods")
         );
     }

@@ -11,14 +11,13 @@ use super::{hierarchy::Hierarchies, table::Version};
 pub const PREFIX: &str = "hugepages-";
 
 /// Total bytes by page size.
-#[deprecated(note = "Pages=>HugePages")]
-pub type Pages = BTreeMap<u64, u64>;
+pub type HugePages = BTreeMap<u64, u64>;
 
 /// The node's huge page pools, read once at startup.
-pub static NODE_POOLS: LazyLock<Pages> =
+pub static NODE_POOLS: LazyLock<HugePages> =
     LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
 
-fn read(directory: &Path) -> Pages {
+fn read(directory: &Path) -> HugePages {
     let read_pool = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().ok()?;
         let kibibytes = name.strip_prefix(PREFIX)?.strip_suffix("kB")?.parse::<u64>().ok()?;
@@ -42,8 +41,7 @@ fn format_size(size: u64, suffix: &str) -> String {
 }
 
 /// The resource name for a page size, such as `hugepages-2Mi`.
-#[deprecated(note = "resource=>resource_name")]
-pub fn resource(size: u64) -> String {
+pub fn resource_name(size: u64) -> String {
     format!("{PREFIX}{}", format_size(size, "i"))
 }
 
@@ -55,9 +53,9 @@ pub fn cgroup_name(size: u64) -> String {
 impl Hierarchies {
     /// Sets a cgroup's limit for each of the node's huge page pools. Sizes missing from `limits`
     /// get a limit of zero.
-    pub fn limit_huge_pages(&self, path: &str, limits: &Pages) -> io::Result<()> {
+    pub fn limit_huge_pages(&self, path: &str, limits: &HugePages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
-        let Some(directory) = self.folder("hugetlb", path) else { return Ok(()) };
+        let Some(directory) = self.directory("hugetlb", path) else { return Ok(()) };
         for size in
             NODE_POOLS.iter().filter(|(_, total_bytes)| **total_bytes > 0).map(|(size, _)| size)
         {
@@ -87,7 +85,7 @@ mod tests {
         }
         let found: Vec<_> = read(directory.path())
             .into_iter()
-            .map(|(size, bytes)| (resource(size), bytes))
+            .map(|(size, bytes)| (resource_name(size), bytes))
             .collect();
         let limits =
             [("hugepages-64Ki", 64 << 10), ("hugepages-2Mi", 6 << 20), ("hugepages-1Gi", 0)];

@@ -70,7 +70,11 @@ fn properties(version: Version, resources: &Resources) -> Vec<String> {
         |quota: u64| (quota.saturating_mul(1_000_000) / period).next_multiple_of(QUOTA_STEP);
     let limits = [
         resources.cpu_shares.map(|shares| {
-            if is_v2 { ("CPUWeight", table::weight(shares)) } else { ("CPUShares", shares) }
+            if is_v2 {
+                ("CPUWeight", table::shares_to_weight(shares))
+            } else {
+                ("CPUShares", shares)
+            }
         }),
         resources
             .cpu_quota

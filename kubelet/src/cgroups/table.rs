@@ -78,7 +78,7 @@ pub fn limits(version: Version, resources: &Resources) -> Vec<Setting> {
         }
         Version::V2 => {
             if let Some(shares) = resources.cpu_shares {
-                set("cpu", "cpu.weight", weight(shares).to_string());
+                set("cpu", "cpu.weight", shares_to_weight(shares).to_string());
             }
             if let Some(quota) = resources.cpu_quota {
                 let period = resources.cpu_period.unwrap_or(CPU_PERIOD);
@@ -106,8 +106,7 @@ pub fn cpuset(cpus: String) -> Setting {
 
 /// The settings that update an existing cgroup. Absent CPU and memory limits are explicitly reset
 /// to unlimited.
-#[deprecated(note = "update=>update_settings")]
-pub fn update(version: Version, resources: &Resources) -> Vec<Setting> {
+pub fn update_settings(version: Version, resources: &Resources) -> Vec<Setting> {
     limits(version, &with_explicit_limits(resources))
 }
 
@@ -124,8 +123,7 @@ pub(super) fn with_explicit_limits(resources: &Resources) -> Resources {
 
 /// Container-only settings. Under v1: the device rules, including `extra_rules` ones such as
 /// `b 8:0 rwm`. Under v2: group OOM kill and the swap limit.
-#[deprecated(note = "container=>container_settings")]
-pub fn container(
+pub fn container_settings(
     version: Version,
     allows_all_devices: bool,
     extra_rules: &[String],
@@ -136,7 +134,7 @@ pub fn container(
         Version::V1 => {
             let allow = |value: &str| Setting::new("devices", "devices.allow", value);
             std::iter::once(Setting::new("devices", "devices.deny", "a"))
-                .chain(devices(extra_rules).map(allow))
+                .chain(device_rules(extra_rules).map(allow))
                 .collect()
         }
         Version::V2 => {
@@ -151,14 +149,12 @@ pub fn container(
 }
 
 /// A container's device rules: the defaults, followed by its own.
-#[deprecated(note = "devices=>device_rules")]
-pub fn devices(extra_rules: &[String]) -> impl Iterator<Item = &str> {
+pub fn device_rules(extra_rules: &[String]) -> impl Iterator<Item = &str> {
     DEVICES.into_iter().chain(extra_rules.iter().map(String::as_str))
 }
 
 /// Converts cgroup v1 CPU shares (2 to 262144) to a v2 weight (1 to 10000).
-#[deprecated(note = "weight=>shares_to_weight")]
-pub(super) fn weight(shares: u64) -> u64 {
+pub(super) fn shares_to_weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 
@@ -239,8 +235,10 @@ mod tests {
     #[test]
     fn update_resets_absent_limits() {
         let lines = |version| {
-            let settings =
-                update(version, &Resources { cpu_shares: Some(25), ..Resources::default() });
+            let settings = update_settings(
+                version,
+                &Resources { cpu_shares: Some(25), ..Resources::default() },
+            );
             settings
                 .into_iter()
                 .map(|setting| format!("{} = {}", setting.file, setting.value))
@@ -261,20 +259,24 @@ mod tests {
 
     #[test]
     fn cpu_shares_convert_to_v2_weights() {
-        assert_eq!([2, 1024, 262_144].map(weight), [1, 39, 10_000]);
+        assert_eq!([2, 1024, 262_144].map(shares_to_weight), [1, 39, 10_000]);
     }
 
     #[test]
     fn container_settings_cover_devices_oom_group_and_swap() {
-        let settings =
-            container(Version::V1, false, &["b 8:0 rwm".to_owned()], &Resources::default());
+        let settings = container_settings(
+            Version::V1,
+            false,
+            &["b 8:0 rwm".to_owned()],
+            &Resources::default(),
+        );
         assert_eq!(
             (settings[0].value.as_str(), settings[settings.len() - 1].value.as_str()),
             ("a", "b 8:0 rwm")
         );
-        assert!(container(Version::V1, true, &[], &Resources::default()).is_empty());
+        assert!(container_settings(Version::V1, true, &[], &Resources::default()).is_empty());
         let values = |resources: &Resources| {
-            container(Version::V2, false, &[], resources).into_iter().map(|one| one.value)
+            container_settings(Version::V2, false, &[], resources).into_iter().map(|one| one.value)
         };
         assert!(
             values(&Resources::default()).eq(["1", "0"]),

@@ -18,7 +18,7 @@ impl Hierarchies {
 
     /// Reads a cgroup interface file; empty if it cannot be read.
     pub(super) fn read(&self, controller: &str, path: &str, file: &str) -> String {
-        self.folder(controller, path)
+        self.directory(controller, path)
             .and_then(|directory| fs::read_to_string(directory.join(file)).ok())
             .unwrap_or_default()
     }
@@ -34,13 +34,13 @@ fn usage_v1(read: impl Fn(&str, &str) -> String) -> Usage {
         // `cpuacct.stat` counts in hundredths of a second.
         cpu_user_nanoseconds: field(&times, "user") * 10_000_000,
         cpu_system_nanoseconds: field(&times, "system") * 10_000_000,
-        cpu_rate: None,
+        cpu_nanocores: None,
         memory_working_set: memory_usage.saturating_sub(field(&memory, "total_inactive_file")),
-        memory_usage: memory_usage,
+        memory_usage,
         memory_peak: parse_limit(&read("memory", "memory.max_usage_in_bytes")),
         memory_limit: parse_limit(&read("memory", "memory.limit_in_bytes")),
         swap_limit: parse_limit(&read("memory", "memory.memsw.limit_in_bytes")),
-        limit_hits: parse_counter(&read("memory", "memory.failcnt")),
+        memory_limit_hits: parse_counter(&read("memory", "memory.failcnt")),
         memory_rss: field(&memory, "total_rss"),
         memory_cache: field(&memory, "total_cache"),
         memory_mapped: field(&memory, "total_mapped_file"),
@@ -65,18 +65,18 @@ fn usage_v2(read: impl Fn(&str, &str) -> String) -> Usage {
     // The root cgroup has no `memory.current`, so fall back to `anon + file`, as cAdvisor does.
     let memory_usage = parse_limit(&read("memory", "memory.current"))
         .unwrap_or_else(|| field(&memory, "anon") + field(&memory, "file"));
-    let pressure = |controller, file| pressure::read(&read(controller, file));
+    let pressure = |controller, file| pressure::parse(&read(controller, file));
     Usage {
         cpu_nanoseconds: field(&cpu, "usage_usec") * 1000,
         cpu_user_nanoseconds: field(&cpu, "user_usec") * 1000,
         cpu_system_nanoseconds: field(&cpu, "system_usec") * 1000,
-        cpu_rate: None,
+        cpu_nanocores: None,
         memory_working_set: memory_usage.saturating_sub(field(&memory, "inactive_file")),
-        memory_usage: memory_usage,
+        memory_usage,
         memory_peak: parse_limit(&read("memory", "memory.peak")),
         memory_limit: parse_limit(&read("memory", "memory.max")),
         swap_limit: parse_limit(&read("memory", "memory.swap.max")),
-        limit_hits: field(&read("memory", "memory.events"), "max"),
+        memory_limit_hits: field(&read("memory", "memory.events"), "max"),
         memory_rss: field(&memory, "anon"),
         memory_cache: field(&memory, "file"),
         memory_mapped: field(&memory, "file_mapped"),
@@ -164,7 +164,10 @@ mod tests {
         });
         assert_eq!(usage, same);
         assert_eq!(usage.memory_working_set, 10);
-        assert_eq!((usage.oom_kills, usage.memory_limit, usage.limit_hits), (6, Some(40960), 4));
+        assert_eq!(
+            (usage.oom_kills, usage.memory_limit, usage.memory_limit_hits),
+            (6, Some(40960), 4)
+        );
         assert_eq!(
             (parse_limit("max\n"), parse_limit("9223372036854771712\n")),
             (None, None),

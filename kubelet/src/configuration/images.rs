@@ -8,42 +8,45 @@ use crate::images::verification::Verification;
 impl Configuration {
     /// Applies and validates the image fields.
     pub(super) fn apply_images(&mut self, file: &File, errors: &mut ValidationErrors) {
-        self.images.high = file.image_gc_high_threshold_percent.unwrap_or(self.images.high);
-        self.images.low = file.image_gc_low_threshold_percent.unwrap_or(self.images.low);
-        if self.images.high > 100 {
+        self.image_gc.high_threshold_percent =
+            file.image_gc_high_threshold_percent.unwrap_or(self.image_gc.high_threshold_percent);
+        self.image_gc.low_threshold_percent =
+            file.image_gc_low_threshold_percent.unwrap_or(self.image_gc.low_threshold_percent);
+        if self.image_gc.high_threshold_percent > 100 {
             errors.add(
                 "imageGCHighThresholdPercent",
-                self.images.high,
+                self.image_gc.high_threshold_percent,
                 "must be between 0 and 100",
             );
         }
-        if self.images.low >= self.images.high {
+        if self.image_gc.low_threshold_percent >= self.image_gc.high_threshold_percent {
             errors.add(
                 "imageGCLowThresholdPercent",
-                self.images.low,
+                self.image_gc.low_threshold_percent,
                 "must be less than imageGCHighThresholdPercent",
             );
         }
         let age = file.image_minimum_gc_age.as_ref();
-        self.images.age_min = errors.duration_or("imageMinimumGCAge", age, self.images.age_min);
-        let max_age = errors.duration_or(
+        self.image_gc.age_min =
+            errors.parse_duration_or("imageMinimumGCAge", age, self.image_gc.age_min);
+        let max_age = errors.parse_duration_or(
             "imageMaximumGCAge",
             file.image_maximum_gc_age.as_ref(),
             Duration::ZERO,
         );
-        if !max_age.is_zero() && max_age <= self.images.age_min {
+        if !max_age.is_zero() && max_age <= self.image_gc.age_min {
             errors.add("imageMaximumGCAge", max_age, "must be greater than imageMinimumGCAge");
         }
-        self.images.age_max = Some(max_age).filter(|max_age| !max_age.is_zero());
+        self.image_gc.age_max = Some(max_age).filter(|max_age| !max_age.is_zero());
         let policy = &file.image_pull_credentials_verification_policy;
         let allowlist = &file.preloaded_images_verification_allowlist;
         match Verification::parse(policy.as_deref(), allowlist) {
-            Ok(verification) => self.verification = verification,
+            Ok(verification) => self.pull_verification = verification,
             Err(error) => errors.add(error.field(), (policy, allowlist), &error.to_string()),
         }
         let is_serial = file.serialize_image_pulls == Some(true);
         match file.max_parallel_image_pulls {
-            None if is_serial => self.pulls_max = 1,
+            None if is_serial => self.max_parallel_image_pulls = 1,
             None => {}
             Some(limit) if limit > 1 && is_serial => {
                 errors.add(
@@ -53,7 +56,7 @@ impl Configuration {
                 );
             }
             Some(limit) => match usize::try_from(limit) {
-                Ok(limit) if limit > 0 => self.pulls_max = limit,
+                Ok(limit) if limit > 0 => self.max_parallel_image_pulls = limit,
                 _ => errors.add("maxParallelImagePulls", limit, "must be a positive number"),
             },
         }

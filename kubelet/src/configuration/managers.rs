@@ -26,7 +26,7 @@ const TOPOLOGY_POLICIES: [(&str, Policy); 4] = [
     ("none", Policy::None),
     ("best-effort", Policy::BestEffort),
     ("restricted", Policy::Restricted),
-    ("single-numa-node", Policy::SingleNode),
+    ("single-numa-node", Policy::SingleNumaNode),
 ];
 
 /// Unsupported CPU manager policy options. Only `false` is accepted.
@@ -86,7 +86,7 @@ impl Configuration {
                     self.cpu_policy.full_pcpus_only = is_enabled
                 }
                 ("strict-cpu-reservation", Some(is_enabled)) => {
-                    self.cpu_policy.is_strict = is_enabled
+                    self.cpu_policy.strict_reservation = is_enabled
                 }
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
                 _ => errors.add(
@@ -106,7 +106,7 @@ impl Configuration {
                     "requires memoryManagerPolicy: Static",
                 );
             }
-            "Static" => self.memory_of_nodes = Some(self.parse_reserved_memory(file, errors)),
+            "Static" => self.reserved_memory = Some(self.parse_reserved_memory(file, errors)),
             other => errors.add("memoryManagerPolicy", other, "must be None or Static"),
         }
     }
@@ -118,7 +118,7 @@ impl Configuration {
             .filter(|policy| !policy.is_empty())
             .unwrap_or("none");
         match TOPOLOGY_POLICIES.iter().find(|(name, _)| *name == policy) {
-            Some((_, policy)) => self.placement.policy = *policy,
+            Some((_, policy)) => self.topology_manager.policy = *policy,
             None => errors.add(
                 "topologyManagerPolicy",
                 policy,
@@ -127,19 +127,19 @@ impl Configuration {
         }
         match file.topology_manager_scope.as_deref().unwrap_or_default() {
             "" | "container" => {}
-            "pod" => self.placement.is_pod_scope = true,
+            "pod" => self.topology_manager.is_pod_scope = true,
             other => errors.add("topologyManagerScope", other, "must be container or pod"),
         }
         for (option, text) in &file.topology_manager_policy_options {
             let field = format!("topologyManagerPolicyOptions[{option}]");
             match option.as_str() {
                 "prefer-closest-numa-nodes" => match parse_bool(text) {
-                    Some(is_enabled) => self.placement.prefers_closest = is_enabled,
+                    Some(is_enabled) => self.topology_manager.prefers_closest = is_enabled,
                     None => errors.add(&field, text, "must be true or false"),
                 },
                 "max-allowable-numa-nodes" => match text.parse() {
-                    Ok(limit) if limit >= self.placement.nodes_max => {
-                        self.placement.nodes_max = limit
+                    Ok(limit) if limit >= self.topology_manager.nodes_max => {
+                        self.topology_manager.nodes_max = limit
                     }
                     _ => errors.add(&field, text, "must be a number of at least 8"),
                 },
@@ -162,7 +162,7 @@ impl Configuration {
                 let bytes = text
                     .parse::<Quantity>()
                     .ok()
-                    .and_then(|amount| u64::try_from(amount.whole()).ok());
+                    .and_then(|amount| u64::try_from(amount.value()).ok());
                 match bytes.filter(|_| resource == "memory") {
                     Some(bytes) => {
                         total += bytes;
@@ -181,7 +181,7 @@ impl Configuration {
         }
         let reserved_bytes: u64 = self.reserved.iter().map(|reserved| reserved.memory_bytes).sum();
         let expected = match self.eviction.hard.get(&Signal::Memory) {
-            Some(ThresholdValue::Amount(threshold)) => Some(reserved_bytes + threshold),
+            Some(ThresholdValue::Quantity(threshold)) => Some(reserved_bytes + threshold),
             // A percentage depends on the machine's memory, so the total cannot be checked here.
             Some(ThresholdValue::PartsPerMillion(_)) => None,
             None => Some(reserved_bytes),

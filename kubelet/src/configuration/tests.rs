@@ -32,13 +32,18 @@ fn log_seccomp_and_shutdown_settings_are_parsed() {
                 shutdownGracePeriod: 30s\n\
                 shutdownGracePeriodCriticalPods: 10s\n";
     let configuration = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(configuration.logs, Policy { bytes_max: Some(1 << 20), files_max: 3 });
-    assert_eq!(configuration.logs_period, Duration::from_secs(90));
-    assert!(configuration.seccomp_default && configuration.system_logs && configuration.log_query);
-    let graces: Vec<_> = configuration.shutdown.iter().map(|period| period.grace.as_secs()).collect();
+    assert_eq!(configuration.log_rotation, Policy { bytes_max: Some(1 << 20), files_max: 3 });
+    assert_eq!(configuration.log_monitor_interval, Duration::from_secs(90));
+    assert!(
+        configuration.seccomp_default
+            && configuration.enable_system_log_handler
+            && configuration.enable_system_log_query
+    );
+    let graces: Vec<_> =
+        configuration.shutdown_periods.iter().map(|period| period.grace.as_secs()).collect();
     assert_eq!(graces, [20, 10]);
     let never = Configuration::parse("containerLogMaxSize: \"-1\"").unwrap_or_default();
-    assert_eq!(never.logs.bytes_max, None);
+    assert_eq!(never.log_rotation.bytes_max, None);
 }
 
 #[test]
@@ -52,7 +57,7 @@ fn hard_eviction_thresholds_replace_the_defaults_unless_merged() {
     );
     assert_eq!(
         (merged.len(), merged.get(&Signal::Memory)),
-        (4, Some(&ThresholdValue::Amount(1 << 30)))
+        (4, Some(&ThresholdValue::Quantity(1 << 30)))
     );
     assert!(
         validation_errors("evictionHard: {memory.available: lots}")
@@ -78,14 +83,17 @@ fn soft_eviction_threshold_requires_a_grace_period() {
         [(
             Signal::Memory,
             SoftThreshold {
-                value: ThresholdValue::Amount(1 << 30),
+                value: ThresholdValue::Quantity(1 << 30),
                 grace_period: Duration::from_secs(90)
             }
         )]
         .into()
     );
-    assert_eq!(eviction.reclaim, [(Signal::NodeFs, ThresholdValue::Amount(1 << 30))].into());
-    assert_eq!((eviction.grace_max.as_secs(), eviction.hard.len()), (60, 5));
+    assert_eq!(
+        eviction.minimum_reclaim,
+        [(Signal::NodeFs, ThresholdValue::Quantity(1 << 30))].into()
+    );
+    assert_eq!((eviction.max_pod_grace_period.as_secs(), eviction.hard.len()), (60, 5));
     let without_grace_period = validation_errors(soft);
     assert!(
         without_grace_period.contains(
@@ -139,17 +147,24 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
         cpu_manager::Policy {
             is_static: true,
             full_pcpus_only: true,
-            is_strict: false,
+            strict_reservation: false,
             reserved
         }
     );
-    assert_eq!(configuration.reserved[0].cpu_millis, 3000, "reservedSystemCPUs overrides kubeReserved.cpu");
     assert_eq!(
-        (configuration.placement.policy.name(), configuration.placement.is_pod_scope, configuration.placement.nodes_max),
+        configuration.reserved[0].cpu_millis, 3000,
+        "reservedSystemCPUs overrides kubeReserved.cpu"
+    );
+    assert_eq!(
+        (
+            configuration.topology_manager.policy.name(),
+            configuration.topology_manager.is_pod_scope,
+            configuration.topology_manager.nodes_max
+        ),
         ("restricted", true, 16)
     );
     assert_eq!(
-        configuration.memory_of_nodes,
+        configuration.reserved_memory,
         Some([(1, [("memory".to_owned(), 1000 << 20)].into())].into())
     );
     assert!(
@@ -159,7 +174,7 @@ fn cpu_memory_and_topology_manager_settings_are_parsed() {
     let configuration =
         Configuration::parse("memorySwap: {swapBehavior: LimitedSwap}\nsingleProcessOOMKill: true")
             .unwrap_or_default();
-    assert!(configuration.limited_swap && configuration.kills_singly);
+    assert!(configuration.limited_swap && configuration.single_process_oom_kill);
     assert!(
         Configuration::parse("memorySwap: {swapBehavior: NoSwap}")
             .is_ok_and(|configuration| !configuration.limited_swap)
@@ -177,7 +192,10 @@ fn shutdown_grace_periods_are_sorted_by_priority() {
                 - {priority: 100, shutdownGracePeriodSeconds: 1}\n\
                 - {priority: 0, shutdownGracePeriodSeconds: 2}\n";
     let configuration = Configuration::parse(text).unwrap_or_default();
-    assert_eq!(configuration.shutdown.iter().map(|period| period.priority).collect::<Vec<_>>(), [0, 100]);
+    assert_eq!(
+        configuration.shutdown_periods.iter().map(|period| period.priority).collect::<Vec<_>>(),
+        [0, 100]
+    );
 }
 
 #[test]
@@ -248,8 +266,8 @@ volumeStatsAggPeriod: 0s
     let configuration = Configuration::parse(text).unwrap_or_default();
     let default = Configuration::default();
     assert_eq!(
-        (configuration.eviction.transition, configuration.images.age_min),
-        (default.eviction.transition, default.images.age_min)
+        (configuration.eviction.pressure_transition_period, configuration.image_gc.age_min),
+        (default.eviction.pressure_transition_period, default.image_gc.age_min)
     );
     assert_eq!(configuration.client_ca, Some("/etc/kubernetes/pki/ca.crt".into()));
     assert_eq!(
@@ -278,7 +296,9 @@ readOnlyPort: 0
 tlsCipherSuites: [TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256]
 ";
     assert_eq!(validation_errors(text), "");
-    assert!(Configuration::parse(text).is_ok_and(|configuration| configuration.protects_kernel));
+    assert!(
+        Configuration::parse(text).is_ok_and(|configuration| configuration.protect_kernel_defaults)
+    );
 }
 
 #[test]
@@ -301,7 +321,8 @@ fn unsupported_settings_are_rejected_with_their_field_path() {
 
 #[test]
 fn parallel_image_pull_limit_is_configurable() {
-    let max_pulls = |text: &str| Configuration::parse(text).unwrap_or_default().pulls_max;
+    let max_pulls =
+        |text: &str| Configuration::parse(text).unwrap_or_default().max_parallel_image_pulls;
     assert_eq!(
         (
             max_pulls(""),
@@ -320,8 +341,9 @@ fn parallel_image_pull_limit_is_configurable() {
 
 #[test]
 fn maximum_restart_backoff_is_configurable() {
-    let max_period =
-        |text: &str| Configuration::parse(text).unwrap_or_default().restart_wait_max.as_secs();
+    let max_period = |text: &str| {
+        Configuration::parse(text).unwrap_or_default().max_container_restart_period.as_secs()
+    };
     assert_eq!(
         (max_period(""), max_period("crashLoopBackOff: {maxContainerRestartPeriod: 5s}")),
         (300, 5)

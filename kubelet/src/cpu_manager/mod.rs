@@ -24,7 +24,7 @@ use crate::{
         model,
     },
     runtime::{ContainerState, RuntimeService},
-    topology_manager::{AdmissionError, Hints, Nodes, bit, hints, numa::Node},
+    topology_manager::{AdmissionError, Hints, NumaMask, hints, node_mask, numa::Node},
 };
 
 const CHECKPOINT_FILE: &str = "processors.json";
@@ -38,8 +38,7 @@ pub struct Policy {
     /// sibling threads.
     pub full_pcpus_only: bool,
     /// `strict-cpu-reservation`: exclude the reserved CPUs from the shared pool.
-    #[deprecated(note = "is_strict=>strict_reservation")]
-    pub is_strict: bool,
+    pub strict_reservation: bool,
     /// `reservedSystemCPUs`, if set.
     pub reserved: Option<CpuSet>,
 }
@@ -92,8 +91,7 @@ impl CpuManager {
     }
 
     /// The total number of exclusive CPUs that `containers` need.
-    #[deprecated(note = "wanted=>requested_cpus")]
-    pub fn wanted<'a>(
+    pub fn requested_cpus<'a>(
         &self,
         pod: &Pod,
         containers: impl Iterator<Item = &'a ContainerSpec>,
@@ -113,12 +111,12 @@ impl CpuManager {
 
     /// Topology hints: the sets of NUMA nodes that can supply `count` CPUs.
     pub fn hints(&self, count: usize) -> Hints {
-        let free = self.free(&self.assignments.lock());
+        let free = self.free_cpus(&self.assignments.lock());
         let ids = ids(&self.all_cpus);
-        let count_on = |nodes: Nodes, set: &CpuSet| {
+        let count_on = |nodes: NumaMask, set: &CpuSet| {
             u64::try_from(self.on_numa_nodes(nodes, set).len()).unwrap_or(u64::MAX)
         };
-        let nodes = self.all_cpus.iter().fold(0, |nodes, cpu| nodes | bit(cpu.node));
+        let nodes = self.all_cpus.iter().fold(0, |nodes, cpu| nodes | node_mask(cpu.node));
         hints(
             nodes,
             u64::try_from(count).unwrap_or(u64::MAX),
@@ -132,15 +130,15 @@ impl CpuManager {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        affinity: Option<Nodes>,
+        affinity: Option<NumaMask>,
     ) -> Result<(), AdmissionError> {
-        let count = self.wanted(pod, std::iter::once(spec));
-        if count == 0 || !self.own(model::uid(pod), &spec.name).is_empty() {
+        let count = self.requested_cpus(pod, std::iter::once(spec));
+        if count == 0 || !self.exclusive_cpus(model::uid(pod), &spec.name).is_empty() {
             return Ok(());
         }
         let mut assignments = self.assignments.lock();
-        let free = self.free(&assignments);
-        let threads = topology::threads(&self.all_cpus);
+        let free = self.free_cpus(&assignments);
+        let threads = topology::threads_per_core(&self.all_cpus);
         let unaligned = |message: String| AdmissionError {
             reason: "SMTAlignmentError",
             message: format!("SMT Alignment Error: {message}"),
@@ -180,14 +178,13 @@ impl CpuManager {
     }
 
     /// The CPUs in `set` that belong to the given NUMA nodes.
-    fn on_numa_nodes(&self, nodes: Nodes, set: &CpuSet) -> CpuSet {
-        let is_on_nodes = |cpu: &&Cpu| nodes & bit(cpu.node) != 0 && set.contains(&cpu.id);
+    fn on_numa_nodes(&self, nodes: NumaMask, set: &CpuSet) -> CpuSet {
+        let is_on_nodes = |cpu: &&Cpu| nodes & node_mask(cpu.node) != 0 && set.contains(&cpu.id);
         self.all_cpus.iter().filter(is_on_nodes).map(|cpu| cpu.id).collect()
     }
 
     /// The CPUs that are still available for exclusive assignment.
-    #[deprecated(note = "free=>free_cpus")]
-    fn free(&self, assignments: &Assignments) -> CpuSet {
+    fn free_cpus(&self, assignments: &Assignments) -> CpuSet {
         let free: CpuSet =
             self.unassigned(assignments).difference(&self.reserved).copied().collect();
         if self.policy.full_pcpus_only {
@@ -198,19 +195,19 @@ impl CpuManager {
     }
 
     /// The container's cpuset, or `None` if it is unrestricted.
-    #[deprecated(note = "of=>cpuset")]
-    pub fn of(&self, pod: &str, container: &str) -> Option<String> {
+    pub fn cpuset(&self, pod: &str, container: &str) -> Option<String> {
         if self.all_cpus.is_empty() {
             return None;
         }
         let assignments = self.assignments.lock();
         let assigned = assignments.get(pod).and_then(|assigned| assigned.get(container));
-        Some(topology::list(&assigned.cloned().unwrap_or_else(|| self.shared(&assignments))))
+        Some(topology::format_list(
+            &assigned.cloned().unwrap_or_else(|| self.shared_pool(&assignments)),
+        ))
     }
 
     /// The container's exclusive CPUs.
-    #[deprecated(note = "own=>exclusive_cpus")]
-    pub fn own(&self, pod: &str, container: &str) -> CpuSet {
+    pub fn exclusive_cpus(&self, pod: &str, container: &str) -> CpuSet {
         self.assignments
             .lock()
             .get(pod)
@@ -225,34 +222,37 @@ impl CpuManager {
     }
 
     /// Whether a pod has exclusive CPUs.
-    #[deprecated(note = "has=>has_assignment")]
-    pub fn has(&self, pod: &str) -> bool {
+    pub fn has_assignment(&self, pod: &str) -> bool {
         self.assignments.lock().contains_key(pod)
     }
 
     /// Releases the CPUs of a pod whose containers have terminated.
     pub async fn release(&self, pod: &str) {
         if self.assignments.lock().remove(pod).is_some() {
-            self.changed().await;
+            self.checkpoint_and_reconcile().await;
         }
     }
 
     /// Releases the CPUs of pods for which `is_kept` is false, and updates the cpusets of running
     /// containers.
-    #[deprecated(note = "keep=>retain_pods")]
-    pub async fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+    pub async fn retain_pods(&self, is_kept: impl Fn(&str) -> bool) {
         if !self.all_cpus.is_empty() {
             self.assignments.lock().retain(|pod, _| is_kept(pod));
-            self.changed().await;
+            self.checkpoint_and_reconcile().await;
         }
     }
 
     /// Updates the cpuset of a container that was started with `started_with`, if its assignment
     /// has changed since.
-    #[deprecated(note = "settle=>reconcile_container")]
-    pub async fn settle(&self, id: &str, pod: &str, container: &str, started_with: Option<&str>) {
+    pub async fn reconcile_container(
+        &self,
+        id: &str,
+        pod: &str,
+        container: &str,
+        started_with: Option<&str>,
+    ) {
         if let Some(current) =
-            self.of(pod, container).filter(|current| Some(current.as_str()) != started_with)
+            self.cpuset(pod, container).filter(|current| Some(current.as_str()) != started_with)
         {
             self.set_cpuset(id, &current).await;
         }
@@ -266,16 +266,14 @@ impl CpuManager {
     }
 
     /// The shared pool, used by containers without exclusive CPUs.
-    #[deprecated(note = "shared=>shared_pool")]
-    fn shared(&self, assignments: &Assignments) -> CpuSet {
+    fn shared_pool(&self, assignments: &Assignments) -> CpuSet {
         let unassigned = self.unassigned(assignments);
         let free: CpuSet = unassigned.difference(&self.reserved).copied().collect();
-        if self.policy.is_strict && !free.is_empty() { free } else { unassigned }
+        if self.policy.strict_reservation && !free.is_empty() { free } else { unassigned }
     }
 
     /// Checkpoints the assignments and updates the cpusets of running containers.
-    #[deprecated(note = "changed=>checkpoint_and_reconcile")]
-    pub async fn changed(&self) {
+    pub async fn checkpoint_and_reconcile(&self) {
         if let Err(error) = disk::replace(&self.file, &*self.assignments.lock()) {
             tracing::error!(%error, "cannot save the CPU assignments");
         }
@@ -286,7 +284,7 @@ impl CpuManager {
                 .map(String::as_str)
                 .unwrap_or_default();
             if container.state == ContainerState::Running
-                && let Some(cpus) = self.of(pod, &container.name)
+                && let Some(cpus) = self.cpuset(pod, &container.name)
             {
                 self.set_cpuset(&container.id, &cpus).await;
             }

@@ -60,8 +60,7 @@ pub fn parse(list: &str) -> CpuSet {
 }
 
 /// Formats a CPU list such as `0,2-3`.
-#[deprecated(note = "list=>format_list")]
-pub fn list(set: &CpuSet) -> String {
+pub fn format_list(set: &CpuSet) -> String {
     let mut ranges: Vec<(u32, u32)> = Vec::new();
     for id in set {
         match ranges.last_mut() {
@@ -76,8 +75,7 @@ pub fn list(set: &CpuSet) -> String {
 }
 
 /// The number of hardware threads per core.
-#[deprecated(note = "threads=>threads_per_core")]
-pub fn threads(cpus: &[Cpu]) -> usize {
+pub fn threads_per_core(cpus: &[Cpu]) -> usize {
     let cores: BTreeSet<_> = cpus.iter().map(|cpu| cpu.core).collect();
     cpus.len().checked_div(cores.len()).unwrap_or(1).max(1)
 }
@@ -138,8 +136,8 @@ mod tests {
 
     #[test]
     fn cpu_lists_round_trip_in_kernel_format() {
-        assert_eq!(list(&parse("0,2-4, 7\n")), "0,2-4,7");
-        assert_eq!(list(&parse("")), "");
+        assert_eq!(format_list(&parse("0,2-4, 7\n")), "0,2-4,7");
+        assert_eq!(format_list(&parse("")), "");
     }
 
     #[test]
@@ -148,7 +146,8 @@ mod tests {
         let cpus: Vec<Cpu> = (0..8)
             .map(|id| Cpu { id, core: Core { socket: id % 4 / 2, id: id % 2 }, node: id % 4 / 2 })
             .collect();
-        let choose = |free: &str, count| choose(&cpus, &parse(free), count).map(|set| list(&set));
+        let choose =
+            |free: &str, count| choose(&cpus, &parse(free), count).map(|set| format_list(&set));
         assert_eq!(choose("0-7", 4).as_deref(), Some("0-1,4-5"), "takes a whole socket");
         assert_eq!(
             choose("1-7", 2).as_deref(),
@@ -167,7 +166,7 @@ mod tests {
         );
         assert_eq!(choose("1-3", 4), None);
         assert_eq!(
-            (threads(&cpus), list(&free_full_cores(&cpus, &parse("1-6")))),
+            (threads_per_core(&cpus), format_list(&free_full_cores(&cpus, &parse("1-6")))),
             (2, "1-2,5-6".to_owned())
         );
     }

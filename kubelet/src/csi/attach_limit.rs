@@ -25,8 +25,10 @@ pub async fn run(csi: &Csi) {
         for (name, driver) in drivers {
             let since = last_queried.entry(name.clone()).or_insert_with(Instant::now);
             // A failed read is retried on the next tick.
-            let period =
-                csi.spec(&name).await.map_or(0, |spec| spec.node_allocatable_update_period_seconds);
+            let period = csi
+                .driver_spec(&name)
+                .await
+                .map_or(0, |spec| spec.node_allocatable_update_period_seconds);
             if !is_due(period, since.elapsed()) {
                 continue;
             }

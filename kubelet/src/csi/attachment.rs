@@ -62,7 +62,11 @@ impl Csi {
     pub(super) async fn is_attach_limit_reached(&self, volume_spec: &VolumeSpec) -> bool {
         let found = self
             .client
-            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &volume_spec.attachment(&self.node))
+            .get::<VolumeAttachment>(
+                VOLUME_ATTACHMENTS,
+                "",
+                &volume_spec.attachment_name(&self.node),
+            )
             .await;
         found.is_ok_and(|attachment| {
             attachment.status.attach_error.error_code == Some(i32::from(Code::ResourceExhausted))
@@ -75,11 +79,15 @@ impl Csi {
         &self,
         volume_spec: &VolumeSpec,
     ) -> Result<HashMap<String, String>> {
-        self.health.use_volume(&volume_spec.unique_name(), true);
-        self.health.until_reported(REPORT_TIMEOUT).await;
+        self.health.set_volume_in_use(&volume_spec.unique_name(), true);
+        self.health.wait_until_reported(REPORT_TIMEOUT).await;
         let found = self
             .client
-            .get::<VolumeAttachment>(VOLUME_ATTACHMENTS, "", &volume_spec.attachment(&self.node))
+            .get::<VolumeAttachment>(
+                VOLUME_ATTACHMENTS,
+                "",
+                &volume_spec.attachment_name(&self.node),
+            )
             .await;
         let attachment = found?;
         if attachment.metadata.deletion_timestamp.is_some() {

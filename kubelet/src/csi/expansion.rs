@@ -20,7 +20,7 @@ use kontiki_proto::{
 use serde_json::{Value, json};
 use tonic::Code;
 
-use super::{Csi, driver::is_non_final, mount::MountOperation, text};
+use super::{Csi, driver::is_non_final, mount::MountOperation, path_string};
 
 /// PVC condition: node-side expansion is pending.
 const PENDING: &str = "FileSystemResizePending";
@@ -43,8 +43,7 @@ pub struct PendingExpansion {
 
 /// Returns the pending expansion of a PVC, if any. Always `None` for a read-only mount
 /// (`read_only`), because a read-only file system cannot be expanded.
-#[deprecated(note = "growth=>pending_expansion_of")]
-pub fn growth(
+pub fn pending_expansion_of(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     read_only: bool,
@@ -85,20 +84,19 @@ pub fn growth(
 impl PendingExpansion {
     /// Records the completed expansion in the PVC's status.
     pub async fn finish(&self, client: &Client) -> Result<()> {
-        self.patch_status(client, self.finished()).await
+        self.patch_status(client, self.success_patch()).await
     }
 
     /// Records a failure in the PVC's status. An infeasible expansion is not retried until a
     /// different size is requested.
     pub async fn fail(&self, client: &Client, error: &str, is_infeasible: bool) -> Result<()> {
-        match self.failed(error, is_infeasible, Timestamp::now()) {
+        match self.failure_patch(error, is_infeasible, Timestamp::now()) {
             Some(status) => self.patch_status(client, status).await,
             None => Ok(()),
         }
     }
 
-    #[deprecated(note = "finished=>success_patch")]
-    fn finished(&self) -> Value {
+    fn success_patch(&self) -> Value {
         let is_other = |condition: &&PersistentVolumeClaimCondition| {
             !CONDITIONS.contains(&condition.type_.as_str())
         };
@@ -111,8 +109,7 @@ impl PendingExpansion {
     }
 
     /// The status patch for a failure, or `None` if the PVC already reports it.
-    #[deprecated(note = "failed=>failure_patch")]
-    fn failed(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
+    fn failure_patch(&self, error: &str, is_infeasible: bool, now: Timestamp) -> Option<Value> {
         let message = format!("failed to expand pvc with {error}");
         let is_reported = |condition: &PersistentVolumeClaimCondition| {
             condition.type_ == FAILED && condition.message.as_ref() == Some(&message)
@@ -162,13 +159,13 @@ impl Csi {
             let required_bytes = expansion
                 .capacity
                 .parse::<Quantity>()
-                .map(|quantity| quantity.whole())
+                .map(|quantity| quantity.value())
                 .unwrap_or_default();
             let request = NodeExpandVolumeRequest {
                 volume_id: operation.volume_spec.handle.clone(),
-                volume_path: text(&operation.target),
+                volume_path: path_string(&operation.target),
                 capacity_range: Some(CapacityRange { required_bytes, limit_bytes: 0 }),
-                staging_target_path: operation.staging.clone(),
+                staging_target_path: operation.staging_path.clone(),
                 volume_capability: Some(operation.capability.clone()),
                 secrets: self.secret(operation.volume_spec.expand_secret.as_ref()).await?,
             };
@@ -206,8 +203,12 @@ mod tests {
             serde_json::from_value(json!({"spec": {"capacity": {"storage": "2Gi"}}})).unwrap();
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "status": status});
         let claim = serde_json::from_value(claim).unwrap();
-        assert_eq!(growth(&claim, &volume, true), None, "a read-only volume is not expanded");
-        growth(&claim, &volume, false)
+        assert_eq!(
+            pending_expansion_of(&claim, &volume, true),
+            None,
+            "a read-only volume is not expanded"
+        );
+        pending_expansion_of(&claim, &volume, false)
     }
 
     #[test]
@@ -252,17 +253,17 @@ mod tests {
                 .map(|condition| condition["type"].as_str().unwrap().to_owned())
                 .collect()
         };
-        assert_eq!(kinds(&expansion.finished()), ["Other"]);
-        let failed = expansion.failed("no", false, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(kinds(&expansion.success_patch()), ["Other"]);
+        let failed = expansion.failure_patch("no", false, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(kinds(&failed), [PENDING, "Other", FAILED]);
         assert_eq!(failed.get("allocatedResourceStatuses"), None);
         expansion.conditions = serde_json::from_value(failed["conditions"].clone()).unwrap();
         assert_eq!(
-            expansion.failed("no", false, Timestamp::UNIX_EPOCH),
+            expansion.failure_patch("no", false, Timestamp::UNIX_EPOCH),
             None,
             "an unchanged failure is not reported again"
         );
-        let never = expansion.failed("no", true, Timestamp::UNIX_EPOCH).unwrap();
+        let never = expansion.failure_patch("no", true, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(never["allocatedResourceStatuses"]["storage"], "NodeResizeInfeasible");
     }
 }

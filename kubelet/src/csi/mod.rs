@@ -43,7 +43,7 @@ use self::{
     volume_spec::{DriverSpec, SecretName},
 };
 pub use self::{
-    expansion::{PendingExpansion, growth},
+    expansion::{PendingExpansion, pending_expansion_of},
     records::DIRECTORY,
     stats::StatsCache,
     volume_spec::VolumeSpec,
@@ -53,7 +53,7 @@ use crate::{
     health::NodeHealth,
     key_locks::KeyLocks,
     node::watcher::NodeWatcher,
-    volumes::{self, Access},
+    volumes::{self, VolumeContext},
 };
 
 /// Backoff for unpublishing a volume, as in Kubernetes.
@@ -103,9 +103,9 @@ impl Csi {
     /// Starts with no drivers. Volumes left by a previous kubelet process are marked as in use.
     pub fn new(options: &Options, health: &NodeHealth, node_watcher: &NodeWatcher) -> Self {
         let mut staged = HashMap::new();
-        for (_, record) in records::staged(&options.root) {
+        for (_, record) in records::list_staged(&options.root) {
             if !record.attachment_id.is_empty() {
-                health.use_volume(&record.unique_name(), true);
+                health.set_volume_in_use(&record.unique_name(), true);
             }
             staged.insert(record.unique_name(), Staging::Inherited);
         }
@@ -136,15 +136,14 @@ impl Csi {
         })
     }
 
-    #[deprecated(note = "record=>new_record")]
-    fn record(&self, volume_spec: &VolumeSpec, is_attached: bool) -> Record {
+    fn new_record(&self, volume_spec: &VolumeSpec, is_attached: bool) -> Record {
         Record {
             name: volume_spec.name.clone(),
             volume_handle: volume_spec.handle.clone(),
             driver_name: volume_spec.driver.clone(),
             node_name: self.node.clone(),
             attachment_id: if is_attached {
-                volume_spec.attachment(&self.node)
+                volume_spec.attachment_name(&self.node)
             } else {
                 String::new()
             },
@@ -153,8 +152,7 @@ impl Csi {
     }
 
     /// Fetches the driver's CSIDriver spec, or the defaults if it has none.
-    #[deprecated(note = "spec=>driver_spec")]
-    async fn spec(&self, driver: &str) -> Result<DriverSpec> {
+    async fn driver_spec(&self, driver: &str) -> Result<DriverSpec> {
         match self.client.get::<DriverObject>(CSI_DRIVERS, "", driver).await {
             Ok(object) => Ok(object.spec),
             Err(error) if error.is_not_found() => Ok(DriverSpec::default()),
@@ -173,7 +171,12 @@ impl Csi {
     }
 
     /// The pod's ServiceAccount tokens, as a JSON object keyed by audience.
-    async fn tokens(&self, access: &Access<'_>, pod: &Pod, spec: &DriverSpec) -> Result<String> {
+    async fn tokens(
+        &self,
+        access: &VolumeContext<'_>,
+        pod: &Pod,
+        spec: &DriverSpec,
+    ) -> Result<String> {
         let mut tokens = serde_json::Map::new();
         for request in &spec.token_requests {
             let token =
@@ -188,7 +191,7 @@ impl Csi {
     /// Unpublishes a pod's volumes and unstages any that no other pod uses. Retries unpublishing
     /// indefinitely, because another node may be waiting for the volumes.
     pub async fn unmount_all(&self, volumes: &Path) {
-        let pod_records = records::of_pod(volumes);
+        let pod_records = records::list_for_pod(volumes);
         let mut backoff = UNPUBLISH_BACKOFF.start();
         loop {
             let unpublished = self.unpublish(volumes).await;
@@ -214,7 +217,7 @@ impl Csi {
             let target = directory.join(MOUNT);
             let request = NodeUnpublishVolumeRequest {
                 volume_id: record.volume_handle.clone(),
-                target_path: text(&target),
+                target_path: path_string(&target),
             };
             self.driver(&record.driver_name)?.unpublish(request).await?;
             records::remove(&directory, MOUNT)
@@ -222,7 +225,7 @@ impl Csi {
             self.published.lock().remove(&target);
             Ok(())
         };
-        futures::future::join_all(records::of_pod(volumes).into_iter().map(unpublish_volume))
+        futures::future::join_all(records::list_for_pod(volumes).into_iter().map(unpublish_volume))
             .await
             .into_iter()
             .collect()
@@ -232,7 +235,7 @@ impl Csi {
     /// only logged: the volume stays attached and is retried later.
     async fn unstage_unused(&self, is_selected: impl Fn(&Record) -> bool) {
         for (directory, record) in
-            records::staged(&self.root).into_iter().filter(|(_, record)| is_selected(record))
+            records::list_staged(&self.root).into_iter().filter(|(_, record)| is_selected(record))
         {
             if let Err(error) = self.unstage(&directory, &record).await {
                 tracing::debug!(
@@ -247,13 +250,13 @@ impl Csi {
     async fn unstage(&self, directory: &Path, record: &Record) -> Result<()> {
         let name = record.unique_name();
         let _guard = self.locks.lock(&name).await;
-        if records::all(&self.root).iter().any(|other| other.is_same_volume(record)) {
+        if records::list_for_all_pods(&self.root).iter().any(|other| other.is_same_volume(record)) {
             return Ok(());
         }
         let driver = self.driver(&record.driver_name)?;
         let staging = self.staged.lock().remove(&name);
         if staging != Some(Staging::Failed) && driver.supports(rpc::Type::StageUnstageVolume) {
-            let staging_target_path = text(&directory.join(GLOBAL_MOUNT));
+            let staging_target_path = path_string(&directory.join(GLOBAL_MOUNT));
             driver
                 .unstage(NodeUnstageVolumeRequest {
                     volume_id: record.volume_handle.clone(),
@@ -263,12 +266,11 @@ impl Csi {
         }
         records::remove(directory, GLOBAL_MOUNT)
             .with_context(|| format!("remove {}", directory.display()))?;
-        self.health.use_volume(&name, false);
+        self.health.set_volume_in_use(&name, false);
         Ok(())
     }
 }
 
-#[deprecated(note = "text=>path_string")]
-fn text(path: &Path) -> String {
+fn path_string(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

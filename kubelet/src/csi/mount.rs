@@ -16,13 +16,13 @@ use kontiki_proto::csi::{
 use super::{
     Csi, Driver, Staging, VolumeSpec, attach_limit,
     driver::{is_non_final, rpc_error},
+    path_string,
     records::{self, GLOBAL_MOUNT, MOUNT},
-    text,
     volume_spec::DriverSpec,
 };
 use crate::{
     pods::model,
-    volumes::{self, Access, Step, VolumeError},
+    volumes::{self, Step, VolumeContext, VolumeError},
 };
 
 /// The key under which the pod's ServiceAccount tokens are passed to the driver.
@@ -36,8 +36,7 @@ pub struct MountOperation<'a> {
     /// The target path, which is mounted into the containers.
     pub target: PathBuf,
     /// The node-wide staging path. Empty if the volume is not staged.
-    #[deprecated(note = "staging=>staging_path")]
-    pub staging: String,
+    pub staging_path: String,
     spec: DriverSpec,
     /// The metadata from the VolumeAttachment.
     publish_context: HashMap<String, String>,
@@ -48,12 +47,12 @@ impl Csi {
     /// containers.
     pub async fn mount(
         &self,
-        access: &Access<'_>,
+        access: &VolumeContext<'_>,
         pod: &Pod,
         volume_spec: &VolumeSpec,
         volumes: &Path,
     ) -> Result<PathBuf, VolumeError> {
-        let directory = records::place(volumes, &volume_spec.name);
+        let directory = records::volume_directory(volumes, &volume_spec.name);
         let target = directory.join(MOUNT);
         match self.try_mount(access, pod, volume_spec, &directory, target.clone()).await {
             Err(error) if !access.is_refresh && self.published.lock().contains_key(&target) => {
@@ -71,21 +70,21 @@ impl Csi {
 
     async fn try_mount(
         &self,
-        access: &Access<'_>,
+        access: &VolumeContext<'_>,
         pod: &Pod,
         volume_spec: &VolumeSpec,
         directory: &Path,
         target: PathBuf,
     ) -> Result<(), VolumeError> {
         let needs_republish = self.published.lock().get(&target).copied();
-        if needs_republish == Some(false) && volume_spec.growth.is_none() {
+        if needs_republish == Some(false) && volume_spec.pending_expansion.is_none() {
             return Ok(());
         }
         let driver = self
             .driver(&volume_spec.driver)
             .map_err(|error| volume_spec.missing_driver_error(error))?;
-        let spec = self.spec(&volume_spec.driver).await?;
-        if let Some(rejection) = volume_spec.refusal(&spec) {
+        let spec = self.driver_spec(&volume_spec.driver).await?;
+        if let Some(rejection) = volume_spec.lifecycle_mode_error(&spec) {
             return Err(anyhow!(rejection).into());
         }
         let is_attached = !volume_spec.is_ephemeral && spec.attach_required != Some(false);
@@ -109,16 +108,22 @@ impl Csi {
         let _guard = self.locks.lock(&volume_spec.unique_name()).await;
         // Another task may have published the volume before the lock was acquired.
         let needs_republish = self.published.lock().get(&target).copied();
-        let staging = records::staging(&self.root, &volume_spec.driver, &volume_spec.handle);
+        let staging =
+            records::staging_directory(&self.root, &volume_spec.driver, &volume_spec.handle);
         self.write_records(volume_spec, is_attached, directory, &staging)?;
         let context =
             if is_attached { self.mark_in_use(volume_spec).await } else { Ok(HashMap::new()) };
-        let publish_context = context.map_err(|error| Step::Confirm.failed(error))?;
+        let publish_context = context.map_err(|error| Step::WaitForAttach.failed(error))?;
         let is_staged = !volume_spec.is_ephemeral && driver.supports(rpc::Type::StageUnstageVolume);
-        let fs_group = volumes::group(pod).filter(|_| driver.supports(rpc::Type::VolumeMountGroup));
+        let fs_group =
+            volumes::pod_fs_group(pod).filter(|_| driver.supports(rpc::Type::VolumeMountGroup));
         let operation = MountOperation {
             capability: volume_spec.capability(&driver, fs_group),
-            staging: if is_staged { text(&staging.join(GLOBAL_MOUNT)) } else { String::new() },
+            staging_path: if is_staged {
+                path_string(&staging.join(GLOBAL_MOUNT))
+            } else {
+                String::new()
+            },
             volume_spec,
             driver,
             target,
@@ -131,7 +136,7 @@ impl Csi {
         if needs_republish != Some(false) {
             self.publish(access, pod, &operation).await?;
         }
-        if let Some(expansion) = &volume_spec.growth {
+        if let Some(expansion) = &volume_spec.pending_expansion {
             self.expand(&operation, expansion).await.map_err(|error| Step::Expand.failed(error))?;
         }
         if needs_republish != Some(false) {
@@ -151,7 +156,7 @@ impl Csi {
         directory: &Path,
         staging: &Path,
     ) -> Result<()> {
-        let record = self.record(volume_spec, is_attached);
+        let record = self.new_record(volume_spec, is_attached);
         let directories = [Some(directory), Some(staging).filter(|_| !volume_spec.is_ephemeral)];
         let mut written = directories
             .into_iter()
@@ -182,7 +187,7 @@ impl Csi {
         if self.staged.lock().get(&name) == Some(&Staging::Staged) {
             return Ok(());
         }
-        let directory = &operation.staging;
+        let directory = &operation.staging_path;
         std::fs::create_dir_all(directory).with_context(|| format!("create {directory}"))?;
         let request = NodeStageVolumeRequest {
             volume_id: operation.volume_spec.handle.clone(),
@@ -204,7 +209,7 @@ impl Csi {
 
     async fn publish(
         &self,
-        access: &Access<'_>,
+        access: &VolumeContext<'_>,
         pod: &Pod,
         operation: &MountOperation<'_>,
     ) -> Result<()> {
@@ -224,8 +229,8 @@ impl Csi {
         let request = NodePublishVolumeRequest {
             volume_id: volume_spec.handle.clone(),
             publish_context: operation.publish_context.clone(),
-            staging_target_path: operation.staging.clone(),
-            target_path: text(&operation.target),
+            staging_target_path: operation.staging_path.clone(),
+            target_path: path_string(&operation.target),
             volume_capability: Some(operation.capability.clone()),
             readonly: volume_spec.read_only,
             secrets,
@@ -240,7 +245,7 @@ impl MountOperation<'_> {
     async fn apply_fs_group(&self, pod: &Pod) -> Result<()> {
         let kubelet_applies = self.volume_spec.applies_fs_group(&self.spec)
             && !self.driver.supports(rpc::Type::VolumeMountGroup);
-        match volumes::group(pod).filter(|_| kubelet_applies) {
+        match volumes::pod_fs_group(pod).filter(|_| kubelet_applies) {
             Some(fs_group) => volumes::apply_fs_group(&self.target, fs_group, pod).await,
             None => Ok(()),
         }

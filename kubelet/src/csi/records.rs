@@ -53,14 +53,12 @@ impl Record {
 }
 
 /// The directory of a CSI volume under a pod's `volumes` directory.
-#[deprecated(note = "place=>volume_directory")]
-pub fn place(volumes: &Path, name: &str) -> PathBuf {
+pub fn volume_directory(volumes: &Path, name: &str) -> PathBuf {
     volumes.join(DIRECTORY).join(name)
 }
 
 /// The node-wide directory of a staged volume.
-#[deprecated(note = "staging=>staging_directory")]
-pub fn staging(root: &Path, driver: &str, handle: &str) -> PathBuf {
+pub fn staging_directory(root: &Path, driver: &str, handle: &str) -> PathBuf {
     root.join(STAGING_DIRECTORY).join(driver).join(hex::encode(Sha256::digest(handle)))
 }
 
@@ -102,24 +100,21 @@ fn with_records(directories: impl Iterator<Item = PathBuf>) -> Vec<(PathBuf, Rec
 }
 
 /// The directories and records of a pod's volumes.
-#[deprecated(note = "of_pod=>list_for_pod")]
-pub fn of_pod(volumes: &Path) -> Vec<(PathBuf, Record)> {
+pub fn list_for_pod(volumes: &Path) -> Vec<(PathBuf, Record)> {
     with_records(list_directory(&volumes.join(DIRECTORY)))
 }
 
 /// The directories and records of staged volumes.
-#[deprecated(note = "staged=>list_staged")]
-pub fn staged(root: &Path) -> Vec<(PathBuf, Record)> {
+pub fn list_staged(root: &Path) -> Vec<(PathBuf, Record)> {
     with_records(
         list_directory(&root.join(STAGING_DIRECTORY)).flat_map(|driver| list_directory(&driver)),
     )
 }
 
 /// Records of all pods.
-#[deprecated(note = "all=>list_for_all_pods")]
-pub fn all(root: &Path) -> Vec<Record> {
+pub fn list_for_all_pods(root: &Path) -> Vec<Record> {
     list_directory(&root.join("pods"))
-        .flat_map(|pod| of_pod(&pod.join("volumes")))
+        .flat_map(|pod| list_for_pod(&pod.join("volumes")))
         .map(|(_, record)| record)
         .collect()
 }
@@ -134,10 +129,10 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let record =
             |handle: &str| Record { volume_handle: handle.to_owned(), ..Record::default() };
-        let directories =
-            ["a", "b"].map(|pod| place(&root.path().join("pods").join(pod).join("volumes"), "pv"));
+        let directories = ["a", "b"]
+            .map(|pod| volume_directory(&root.path().join("pods").join(pod).join("volumes"), "pv"));
         directories.iter().for_each(|directory| write(directory, &record("h")).unwrap());
-        assert_eq!(all(root.path()), [record("h"), record("h")]);
+        assert_eq!(list_for_all_pods(root.path()), [record("h"), record("h")]);
         fs::create_dir(directories[0].join("mount")).unwrap();
         fs::write(directories[0].join("mount/file"), "").unwrap();
         assert!(remove(&directories[0], MOUNT).is_err(), "the mount directory is not empty");
@@ -145,12 +140,12 @@ mod tests {
         remove(&directories[0], MOUNT).unwrap();
         remove(&directories[0], MOUNT).unwrap();
         assert_eq!(
-            of_pod(&root.path().join("pods/b/volumes")),
+            list_for_pod(&root.path().join("pods/b/volumes")),
             [(directories[1].clone(), record("h"))]
         );
-        assert_eq!(all(root.path()).len(), 1);
-        let staging = staging(root.path(), "d", "h/with/slashes");
+        assert_eq!(list_for_all_pods(root.path()).len(), 1);
+        let staging = staging_directory(root.path(), "d", "h/with/slashes");
         write(&staging, &record("h/with/slashes")).unwrap();
-        assert_eq!(staged(root.path()), [(staging, record("h/with/slashes"))]);
+        assert_eq!(list_staged(root.path()), [(staging, record("h/with/slashes"))]);
     }
 }

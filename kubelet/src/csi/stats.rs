@@ -10,9 +10,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    Csi,
+    Csi, path_string,
     records::{self, GLOBAL_MOUNT},
-    text,
 };
 use crate::runtime::FileSystem;
 
@@ -46,8 +45,7 @@ impl StatsCache {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VolumeStats {
     /// Capacity and usage, if reported.
-    #[deprecated(note = "room=>file_system")]
-    pub room: Option<FileSystem>,
+    pub file_system: Option<FileSystem>,
     /// Whether the volume condition is abnormal, if reported.
     pub is_abnormal: Option<bool>,
 }
@@ -63,13 +61,14 @@ impl Csi {
         if !driver.supports(rpc::Type::GetVolumeStats) {
             return VolumeStats::default();
         }
-        let staging = records::staging(&self.root, &record.driver_name, &record.volume_handle)
-            .join(GLOBAL_MOUNT);
+        let staging =
+            records::staging_directory(&self.root, &record.driver_name, &record.volume_handle)
+                .join(GLOBAL_MOUNT);
         let request = NodeGetVolumeStatsRequest {
             volume_id: record.volume_handle,
-            volume_path: text(target),
+            volume_path: path_string(target),
             staging_target_path: if driver.supports(rpc::Type::StageUnstageVolume) {
-                text(&staging)
+                path_string(&staging)
             } else {
                 String::new()
             },
@@ -104,7 +103,7 @@ fn stats_from_response(
     };
     let condition = response.volume_condition.as_ref().filter(|_| supports_condition);
     VolumeStats {
-        room: usage_in(Unit::Bytes).map(file_system),
+        file_system: usage_in(Unit::Bytes).map(file_system),
         is_abnormal: condition.map(|condition| condition.abnormal),
     }
 }
@@ -131,7 +130,7 @@ mod tests {
             FileSystem { capacity_bytes: 100, available_bytes: 30, inodes: 10, inodes_free: 4 };
         assert_eq!(
             stats_from_response(&response, true),
-            VolumeStats { room: Some(file_system), is_abnormal: Some(true) }
+            VolumeStats { file_system: Some(file_system), is_abnormal: Some(true) }
         );
         assert_eq!(
             stats_from_response(&response, false).is_abnormal,

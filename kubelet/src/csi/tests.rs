@@ -22,7 +22,7 @@ use serde_json::json;
 use tonic::{Request, Response, Status, async_trait};
 
 use super::*;
-use crate::{testing, volumes::Tokens};
+use crate::{testing, volumes::TokenCache};
 
 #[derive(Clone, Default)]
 struct MockDriver {
@@ -152,7 +152,7 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
     let root = tempfile::tempdir().unwrap();
     let csi = node(root.path(), &MockDriver::default(), &json!({})).await;
     let volumes = root.path().join("pods/u/volumes");
-    let directory = |driver: &str| records::place(&volumes, driver);
+    let directory = |driver: &str| records::volume_directory(&volumes, driver);
     for driver in ["a-gone", "folders"] {
         let record = Record {
             driver_name: driver.into(),
@@ -160,11 +160,11 @@ async fn missing_driver_does_not_block_cleanup_of_other_volumes() {
             ..Record::default()
         };
         records::write(&directory(driver), &record).unwrap();
-        records::write(&records::staging(root.path(), driver, driver), &record).unwrap();
+        records::write(&records::staging_directory(root.path(), driver, driver), &record).unwrap();
         fs::create_dir(directory(driver).join(MOUNT)).unwrap();
     }
     let has_record = |driver: &str| {
-        records::staged(root.path()).iter().any(|(_, record)| record.driver_name == driver)
+        records::list_staged(root.path()).iter().any(|(_, record)| record.driver_name == driver)
     };
     let reregister_other = async {
         while directory("folders").exists() || has_record("folders") {
@@ -198,12 +198,12 @@ async fn republish_applies_fs_group_and_keeps_the_mount_on_failure() {
         serde_json::from_value(json!({"name": "v", "csi": {"driver": "folders"}})).unwrap();
     let volume_spec = VolumeSpec::inline(&pod, &volume).unwrap();
     let client = csi.client.clone();
-    let tokens = Tokens::default();
+    let tokens = TokenCache::default();
     let mount = async |is_refresh| {
-        let access = Access {
+        let access = VolumeContext {
             client: &client,
             tokens: &tokens,
-            objects: &crate::volumes::objects::Objects::new(client.clone()),
+            objects: &crate::volumes::objects::ObjectCache::new(client.clone()),
             csi: &csi,
             is_refresh,
         };
@@ -237,8 +237,12 @@ async fn exceeded_attach_limit_is_detected_from_the_attach_error() {
         [(json!({"errorCode": 8}), true), (json!({"errorCode": 5}), false), (json!({}), false)]
     {
         let attachment = json!({"status": {"attachError": error}});
-        let client =
-            testing::client(&[(VOLUME_ATTACHMENTS, "", &volume_spec.attachment("n"), attachment)]);
+        let client = testing::client(&[(
+            VOLUME_ATTACHMENTS,
+            "",
+            &volume_spec.attachment_name("n"),
+            attachment,
+        )]);
         assert_eq!(
             Csi::without_drivers(&client, root.path()).is_attach_limit_reached(&volume_spec).await,
             expected
@@ -258,13 +262,13 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
             .unwrap();
     let volume_spec = VolumeSpec::persistent(&volume, false).unwrap();
     let client = csi.client.clone();
-    let tokens = Tokens::default();
+    let tokens = TokenCache::default();
     let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
     let mount = async |pod: &str| {
-        let access = Access {
+        let access = VolumeContext {
             client: &client,
             tokens: &tokens,
-            objects: &crate::volumes::objects::Objects::new(client.clone()),
+            objects: &crate::volumes::objects::ObjectCache::new(client.clone()),
             csi: &csi,
             is_refresh: false,
         };
@@ -285,6 +289,6 @@ async fn volume_is_staged_once_and_unstaged_except_after_a_final_error() {
         mount("c").await.unwrap_err();
         csi.unmount_all(&volumes("c")).await;
         assert_eq!(requests(), expected);
-        assert_eq!(records::staged(root.path()), []);
+        assert_eq!(records::list_staged(root.path()), []);
     }
 }

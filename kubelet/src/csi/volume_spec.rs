@@ -50,8 +50,7 @@ pub struct VolumeSpec {
     /// The Secret for `NodeExpandVolume`.
     pub expand_secret: Option<SecretName>,
     /// The PVC's pending expansion, if any.
-    #[deprecated(note = "growth=>pending_expansion")]
-    pub growth: Option<PendingExpansion>,
+    pub pending_expansion: Option<PendingExpansion>,
 }
 
 /// The spec of a CSIDriver.
@@ -125,7 +124,7 @@ impl VolumeSpec {
             stage_secret: secret_name(source.node_stage_secret_ref.as_ref()),
             publish_secret: secret_name(source.node_publish_secret_ref.as_ref()),
             expand_secret: secret_name(source.node_expand_secret_ref.as_ref()),
-            growth: None,
+            pending_expansion: None,
         })
     }
 
@@ -157,8 +156,7 @@ impl VolumeSpec {
 
     /// Returns an error message if the driver does not support the volume's lifecycle mode. Inline
     /// volumes are opt-in, because no administrator reviews their attributes.
-    #[deprecated(note = "refusal=>lifecycle_mode_error")]
-    pub fn refusal(&self, spec: &DriverSpec) -> Option<String> {
+    pub fn lifecycle_mode_error(&self, spec: &DriverSpec) -> Option<String> {
         let mode = self.lifecycle_mode();
         let driver = &self.driver;
         let modes = &spec.volume_lifecycle_modes;
@@ -192,8 +190,7 @@ impl VolumeSpec {
     }
 
     /// The name of the volume's VolumeAttachment on `node`.
-    #[deprecated(note = "attachment=>attachment_name")]
-    pub fn attachment(&self, node: &str) -> String {
+    pub fn attachment_name(&self, node: &str) -> String {
         attachment_name(&self.driver, &self.handle, node)
     }
 
@@ -365,7 +362,10 @@ mod tests {
             let volume_spec =
                 VolumeSpec { driver: "d".into(), is_ephemeral, ..VolumeSpec::default() };
             volume_spec
-                .refusal(&DriverSpec { volume_lifecycle_modes, ..DriverSpec::default() })
+                .lifecycle_mode_error(&DriverSpec {
+                    volume_lifecycle_modes,
+                    ..DriverSpec::default()
+                })
                 .unwrap_or_default()
         };
         for (modes, is_ephemeral) in

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::{
     health::DeviceCounts,
     pods::model,
-    topology_manager::{Hints, Nodes, bit, hints},
+    topology_manager::{Hints, NumaMask, hints, node_mask},
 };
 
 /// The health value of a usable device.
@@ -57,9 +57,11 @@ fn is_ordinary_init_container(pod: &Pod, container: &str) -> bool {
 }
 
 /// The NUMA nodes that a device has affinity to.
-fn numa_affinity(device: &Device) -> Nodes {
+fn numa_affinity(device: &Device) -> NumaMask {
     let nodes = device.topology.iter().flat_map(|topology| &topology.nodes);
-    nodes.filter_map(|node| u32::try_from(node.id).ok()).fold(0, |total, node| total | bit(node))
+    nodes
+        .filter_map(|node| u32::try_from(node.id).ok())
+        .fold(0, |total, node| total | node_mask(node))
 }
 
 impl Inventory {
@@ -81,7 +83,7 @@ impl Inventory {
                 .0
                 .parse::<Quantity>()
                 .ok()
-                .and_then(|amount| usize::try_from(amount.whole()).ok())?;
+                .and_then(|amount| usize::try_from(amount.value()).ok())?;
             let is_allocated = |allocation: &Allocation| {
                 (allocation.pod.as_str(), &allocation.container, &allocation.resource)
                     == (model::uid(pod), &spec.name, name)
@@ -131,7 +133,7 @@ impl Inventory {
         resource: &str,
         amount: usize,
     ) -> Option<Hints> {
-        let affinity: BTreeMap<&String, Nodes> = self
+        let affinity: BTreeMap<&String, NumaMask> = self
             .resources
             .get(resource)?
             .iter()
@@ -141,17 +143,17 @@ impl Inventory {
         if all_nodes == 0 {
             return None;
         }
-        let Ok(candidates) = self.choose(pod, spec, resource, amount, None) else {
+        let Ok(candidates) = self.candidates(pod, spec, resource, amount, None) else {
             return Some(Hints::new());
         };
-        let is_on = |nodes: Nodes, device: &String| {
+        let is_on = |nodes: NumaMask, device: &String| {
             affinity.get(device).is_some_and(|device_nodes| device_nodes & nodes != 0)
         };
         let to_u64 = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-        let total_count = |nodes: Nodes| {
+        let total_count = |nodes: NumaMask| {
             to_u64(affinity.values().filter(|device_nodes| **device_nodes & nodes != 0).count())
         };
-        let free_count = |nodes: Nodes| {
+        let free_count = |nodes: NumaMask| {
             let on_nodes = candidates
                 .required
                 .iter()
@@ -169,14 +171,13 @@ impl Inventory {
 
     /// The candidates for allocating `amount` devices, preferring the NUMA nodes in `affinity`.
     /// Fails with the Kubernetes error message if there are too few.
-    #[deprecated(note = "choose=>candidates")]
-    pub fn choose(
+    pub fn candidates(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
         resource: &str,
         amount: usize,
-        affinity: Option<Nodes>,
+        affinity: Option<NumaMask>,
     ) -> Result<Candidates> {
         let devices = self.resources.get(resource).map(Vec::as_slice).unwrap_or_default();
         let healthy: BTreeSet<&String> = devices
@@ -240,8 +241,7 @@ impl Inventory {
 
     /// Releases the devices of pods for which `is_kept_pod` is false. Returns whether any were
     /// released.
-    #[deprecated(note = "keep=>retain_pods")]
-    pub fn keep(&mut self, is_kept_pod: impl Fn(&str) -> bool) -> bool {
+    pub fn retain_pods(&mut self, is_kept_pod: impl Fn(&str) -> bool) -> bool {
         let before = self.allocations.len();
         self.allocations.retain(|allocation| is_kept_pod(&allocation.pod));
         self.allocations.len() != before
@@ -342,7 +342,7 @@ mod tests {
         spec: &ContainerSpec,
         amount: usize,
     ) -> Result<Vec<String>> {
-        let candidates = all.choose(pod, spec, GPU, amount, None)?;
+        let candidates = all.candidates(pod, spec, GPU, amount, None)?;
         let devices: BTreeSet<String> =
             candidates.required.into_iter().chain(candidates.free).take(amount).collect();
         let pod = model::uid(pod).to_owned();
@@ -382,7 +382,7 @@ mod tests {
                 "requested number of devices unavailable for {GPU}. Requested: 1, Available: 0"
             )
         );
-        assert!(all.keep(|uid| uid != "1"));
+        assert!(all.retain_pods(|uid| uid != "1"));
         assert_eq!(allocate(&mut all, &other, &model::containers(&other)[0], 1).unwrap(), ["a"]);
     }
 
@@ -414,7 +414,7 @@ mod tests {
         }
         let hint = |nodes, is_preferred| crate::topology_manager::Hint { nodes, is_preferred };
         assert_eq!(all.topology_hints(&one, &[main]), [[hint(0b11, false), hint(0b10, true)]]);
-        let choose = |affinity| all.choose(&one, main, GPU, 2, Some(affinity)).unwrap();
+        let choose = |affinity| all.candidates(&one, main, GPU, 2, Some(affinity)).unwrap();
         assert_eq!(
             choose(0b10),
             Candidates { free: ["b", "c"].map(str::to_owned).into(), ..Candidates::default() }

@@ -41,7 +41,7 @@ use crate::{
     Options,
     health::NodeHealth,
     pods::model,
-    topology_manager::{Hints, Nodes},
+    topology_manager::{Hints, NumaMask},
 };
 
 /// The directory of plugin sockets, relative to the kubelet root.
@@ -65,8 +65,7 @@ pub struct DevicePlugins {
     inventory: Mutex<Inventory>,
     plugins: Mutex<BTreeMap<String, Plugin>>,
     /// The number of registrations so far.
-    #[deprecated(note = "registered=>registration_count")]
-    registered: AtomicU64,
+    registration_count: AtomicU64,
     /// Serializes allocations, because the plugin is called between choosing devices and recording
     /// them.
     allocation_lock: tokio::sync::Mutex<()>,
@@ -92,7 +91,7 @@ impl DevicePlugins {
             health: health.clone(),
             inventory: Mutex::new(inventory),
             plugins: Mutex::default(),
-            registered: AtomicU64::default(),
+            registration_count: AtomicU64::default(),
             allocation_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             cancel: cancel.clone(),
@@ -106,8 +105,7 @@ impl DevicePlugins {
 
     /// Calls `PreStartContainer` where required, and returns the `Allocate` responses for the
     /// container's devices.
-    #[deprecated(note = "start=>prepare_container")]
-    pub async fn start(
+    pub async fn prepare_container(
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
@@ -155,22 +153,20 @@ impl DevicePlugins {
     }
 
     /// Whether a pod has devices.
-    #[deprecated(note = "has=>has_allocation")]
-    pub fn has(&self, uid: &str) -> bool {
+    pub fn has_allocation(&self, uid: &str) -> bool {
         self.inventory.lock().allocations.iter().any(|allocation| allocation.pod == uid)
     }
 
     /// Releases the devices of a pod whose containers have terminated.
     pub fn release(&self, uid: &str) {
-        self.keep(|other| other != uid);
+        self.retain_pods(|other| other != uid);
     }
 
     /// Releases the devices of pods for which `is_kept_pod` is false.
-    #[deprecated(note = "keep=>retain_pods")]
-    pub fn keep(&self, is_kept_pod: impl Fn(&str) -> bool) {
-        let released = self.inventory.lock().keep(is_kept_pod);
+    pub fn retain_pods(&self, is_kept_pod: impl Fn(&str) -> bool) {
+        let released = self.inventory.lock().retain_pods(is_kept_pod);
         if released {
-            self.record();
+            self.write_checkpoint();
         }
     }
 
@@ -179,7 +175,7 @@ impl DevicePlugins {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        affinity: Option<Nodes>,
+        affinity: Option<NumaMask>,
     ) -> Result<()> {
         if self.inventory.lock().unallocated_requests(pod, spec).is_empty() {
             return Ok(());
@@ -188,7 +184,7 @@ impl DevicePlugins {
         let unallocated_requests = self.inventory.lock().unallocated_requests(pod, spec);
         for (resource, amount) in unallocated_requests {
             let candidates =
-                self.inventory.lock().choose(pod, spec, &resource, amount, affinity)?;
+                self.inventory.lock().candidates(pod, spec, &resource, amount, affinity)?;
             let plugin = self
                 .plugin(&resource)
                 .with_context(|| format!("no device plugin is registered for {resource}"))?;
@@ -202,7 +198,7 @@ impl DevicePlugins {
                 allocate_response,
             };
             self.inventory.lock().add_allocation(allocation);
-            self.record();
+            self.write_checkpoint();
         }
         Ok(())
     }
@@ -211,8 +207,7 @@ impl DevicePlugins {
         self.plugins.lock().get(resource).cloned()
     }
 
-    #[deprecated(note = "record=>write_checkpoint")]
-    fn record(&self) {
+    fn write_checkpoint(&self) {
         if let Err(error) = checkpoint::write(&self.directory, &self.inventory.lock()) {
             tracing::error!(%error, "cannot save the device allocations");
         }

@@ -112,7 +112,7 @@ fn pod_resources(
             devices: devices.collect(),
             cpu_ids: resource_managers
                 .cpu_manager
-                .own(model::uid(pod), name)
+                .exclusive_cpus(model::uid(pod), name)
                 .into_iter()
                 .map(i64::from)
                 .collect(),
@@ -133,7 +133,7 @@ impl PodResourcesLister for Lister {
         &self,
         _: Request<ListPodResourcesRequest>,
     ) -> Result<Response<ListPodResourcesResponse>, Status> {
-        metrics::pod_resources_request("list", false);
+        metrics::count_pod_resources_request("list", false);
         let inventory = self.resource_managers.devices.inventory.lock();
         let active = |pod: &Arc<Pod>| !model::is_terminal(pod);
         let pods = self.pods.list().into_iter().filter(active);
@@ -148,7 +148,7 @@ impl PodResourcesLister for Lister {
         &self,
         _: Request<AllocatableResourcesRequest>,
     ) -> Result<Response<AllocatableResourcesResponse>, Status> {
-        metrics::pod_resources_request("get_allocatable", false);
+        metrics::count_pod_resources_request("get_allocatable", false);
         let inventory = self.resource_managers.devices.inventory.lock();
         let devices = inventory
             .resources
@@ -170,7 +170,7 @@ impl PodResourcesLister for Lister {
     ) -> Result<Response<GetPodResourcesResponse>, Status> {
         let GetPodResourcesRequest { pod_name, pod_namespace } = request.into_inner();
         let pod = self.pods.get(&pod_namespace, &pod_name);
-        metrics::pod_resources_request("get", pod.is_none());
+        metrics::count_pod_resources_request("get", pod.is_none());
         let pod = pod.ok_or_else(|| {
             Status::not_found(format!("pod {pod_name} in namespace {pod_namespace} not found"))
         })?;

@@ -175,7 +175,7 @@ impl DevicePlugins {
         options: DevicePluginOptions,
         mut client: DevicePluginClient<Channel>,
     ) {
-        let generation = self.registered.fetch_add(1, Ordering::Relaxed);
+        let generation = self.registration_count.fetch_add(1, Ordering::Relaxed);
         let plugin = Plugin { client: client.clone(), options, generation };
         self.plugins.lock().insert(resource.clone(), plugin);
         // A plugin that never sends a list has zero devices.
@@ -199,7 +199,7 @@ impl DevicePlugins {
                 return;
             }
             self.inventory.lock().resources.insert(resource.clone(), list.devices);
-            self.record();
+            self.write_checkpoint();
             self.notify();
         }
         if !is_newest() {

@@ -63,8 +63,13 @@ impl Health {
 
     /// A device's health and message, from the latest report by any of `endpoints`. `Unknown` if it
     /// is missing or expired.
-    #[deprecated(note = "of=>device_status")]
-    pub fn of(&self, endpoints: &[PathBuf], pool: &str, name: &str, now: Instant) -> DeviceStatus {
+    pub fn device_status(
+        &self,
+        endpoints: &[PathBuf],
+        pool: &str,
+        name: &str,
+        now: Instant,
+    ) -> DeviceStatus {
         let entry = self.reports.lock();
         let device = (pool.to_owned(), name.to_owned());
         let updates = endpoints.iter().filter_map(|endpoint| entry.get(endpoint)?.get(&device));
@@ -80,8 +85,7 @@ impl Health {
     }
 
     /// Discards a driver's reports.
-    #[deprecated(note = "forget=>remove_reports")]
-    pub fn forget(&self, endpoint: &Path) {
+    pub fn remove_reports(&self, endpoint: &Path) {
         if self.reports.lock().remove(endpoint).is_some() {
             self.changed.notify_one();
         }
@@ -139,11 +143,10 @@ impl Claims {
 
     /// Receives a driver's health reports, reconnecting indefinitely. Returns if the driver does
     /// not implement the health service.
-    #[deprecated(note = "listen=>watch_health")]
-    pub(super) async fn listen(self: Arc<Self>, driver: Driver) {
+    pub(super) async fn watch_health(self: Arc<Self>, driver: Driver) {
         loop {
             let received = self.health.receive_reports(&driver).await;
-            self.health.forget(&driver.endpoint);
+            self.health.remove_reports(&driver.endpoint);
             if received.is_err_and(|status| status.code() == Code::Unimplemented) {
                 return;
             }
@@ -182,7 +185,7 @@ mod tests {
             start,
         );
         let state = |name: &str, second: u64| {
-            let status = health.of(
+            let status = health.device_status(
                 std::slice::from_ref(&driver),
                 "p",
                 name,
@@ -193,7 +196,7 @@ mod tests {
         assert_eq!(state("a", 30), ("Unhealthy", Some("hot".to_owned())));
         assert_eq!((state("a", 31), state("b", 31).0), (("Unknown", None), "Healthy"));
         assert_eq!(state("c", 0), ("Unknown", None), "its health was never reported");
-        health.forget(&driver);
+        health.remove_reports(&driver);
         assert_eq!(state("b", 31), ("Unknown", None));
     }
 

@@ -90,7 +90,7 @@ impl Claims {
         let names = claim_names(pod)?;
         // Lock in sorted order to avoid deadlocks between pods.
         let claim_set: BTreeSet<&String> = names.values().chain(extended_claim(pod)).collect();
-        if claim_set.iter().all(|name| self.is_ready(pod, name)) {
+        if claim_set.iter().all(|name| self.is_prepared_for(pod, name)) {
             return Ok(());
         }
         let namespace = model::namespace(pod);
@@ -99,7 +99,7 @@ impl Claims {
             guards.push(self.locks.lock(&format!("{namespace}/{name}")).await);
         }
         let mut by_driver: BTreeMap<String, Vec<ClaimName>> = BTreeMap::new();
-        for name in claim_set.into_iter().filter(|name| !self.is_ready(pod, name)) {
+        for name in claim_set.into_iter().filter(|name| !self.is_prepared_for(pod, name)) {
             let claim = self.add_consumer(pod, name).await?;
             for driver in self.pending_drivers(&claim.uid) {
                 by_driver.entry(driver).or_default().push(claim.clone());
@@ -119,14 +119,13 @@ impl Claims {
                     entry.drivers.insert(driver.clone(), Some(devices));
                 }
             }
-            self.record();
+            self.write_checkpoint();
         }
         Ok(())
     }
 
     /// Whether a claim is prepared for a pod.
-    #[deprecated(note = "is_ready=>is_prepared_for")]
-    fn is_ready(&self, pod: &Pod, name: &str) -> bool {
+    fn is_prepared_for(&self, pod: &Pod, name: &str) -> bool {
         let is_match = |claim: &PreparedClaim| {
             claim.has_name(model::namespace(pod), name) && claim.pods.contains(model::uid(pod))
         };
@@ -178,13 +177,12 @@ impl Claims {
                 entry.drivers.entry(driver).or_default();
             }
         }
-        self.record();
+        self.write_checkpoint();
         Ok(ClaimName { namespace: namespace.to_owned(), uid, name: name.to_owned() })
     }
 
     /// The CDI device IDs for a container's claims.
-    #[deprecated(note = "needs=>cdi_devices")]
-    pub fn needs(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>> {
+    pub fn cdi_devices(&self, pod: &Pod, spec: &ContainerSpec) -> Result<Vec<String>> {
         let claim_requests = claim_requests(pod, spec)?;
         if claim_requests.is_empty() {
             return Ok(Vec::new());
@@ -204,8 +202,7 @@ impl Claims {
     }
 
     /// Whether a pod has prepared claims.
-    #[deprecated(note = "has=>has_prepared")]
-    pub fn has(&self, uid: &str) -> bool {
+    pub fn has_prepared(&self, uid: &str) -> bool {
         self.prepared.lock().values().any(|claim| claim.pods.contains(uid))
     }
 
@@ -223,8 +220,7 @@ impl Claims {
     }
 
     /// Releases the claims of pods for which `is_kept` is false.
-    #[deprecated(note = "keep=>retain_pods")]
-    pub async fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+    pub async fn retain_pods(&self, is_kept: impl Fn(&str) -> bool) {
         if let Err(error) = self.try_release(is_kept).await {
             tracing::warn!(error = format!("{error:#}"), "cannot unprepare a ResourceClaim");
         }
@@ -267,7 +263,7 @@ impl Claims {
         if !drivers.is_empty() {
             self.prepared.lock().remove(&claim.uid);
         }
-        self.record();
+        self.write_checkpoint();
         Ok(())
     }
 
@@ -276,8 +272,7 @@ impl Claims {
         newest.with_context(|| format!("DRA driver {name} is not registered"))
     }
 
-    #[deprecated(note = "record=>write_checkpoint")]
-    fn record(&self) {
+    fn write_checkpoint(&self) {
         if let Err(error) = checkpoint::write(&self.directory, &self.prepared.lock()) {
             tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }
@@ -361,7 +356,7 @@ impl PluginHandler for Claims {
         let listen = driver
             .deregistered
             .clone()
-            .run_until_cancelled_owned(Arc::clone(&self).listen(driver.clone()));
+            .run_until_cancelled_owned(Arc::clone(&self).watch_health(driver.clone()));
         tokio::spawn(self.cancel.clone().run_until_cancelled_owned(listen));
         let mut drivers = self.drivers.lock();
         let entry = drivers.entry(info.name.clone()).or_default();
@@ -374,7 +369,7 @@ impl PluginHandler for Claims {
         if let Some(drivers) = self.drivers.lock().get_mut(name) {
             remove_driver(drivers, endpoint);
         }
-        self.health.forget(endpoint);
+        self.health.remove_reports(endpoint);
         let name = name.to_owned();
         tokio::spawn(async move {
             tokio::select! {

@@ -80,7 +80,7 @@ impl Claims {
             .map(|driver| driver.endpoint.clone())
             .collect();
         let DeviceStatus { health, message } =
-            self.health.of(&endpoints, &device.pool, &device.name, Instant::now());
+            self.health.device_status(&endpoints, &device.pool, &device.name, Instant::now());
         let id = device
             .cdi
             .first()

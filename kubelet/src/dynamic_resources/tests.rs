@@ -203,7 +203,7 @@ async fn claim_is_prepared_again_after_kubelet_restart() {
     );
     for start in 0..2 {
         let claims = driver_claim(&client, root.path(), &socket);
-        assert_eq!(claims.has("1"), start > 0);
+        assert_eq!(claims.has_prepared("1"), start > 0);
         let container = &model::containers(&pod)[0];
         let references = || -> Vec<String> {
             let held = claims.allocated_to(&pod, container);
@@ -225,7 +225,7 @@ async fn claim_is_prepared_again_after_kubelet_restart() {
         );
         for _ in 0..2 {
             claims.prepare(&pod).await.unwrap();
-            assert_eq!(claims.needs(&pod, container).unwrap(), [format!("a/b={start}")]);
+            assert_eq!(claims.cdi_devices(&pod, container).unwrap(), [format!("a/b={start}")]);
         }
         assert_eq!(references(), [format!("d gpu a/b={start}")]);
         let mut status = json!({"containerStatuses": [{"name": "a"}]});

@@ -31,7 +31,7 @@ pub struct Violation {
 impl<'a> StorageLimit<'a> {
     fn parse(name: &'a str, quantity: &'a QuantityText) -> Option<Self> {
         let text = quantity.0.as_str();
-        let bytes = u64::try_from(text.parse::<Quantity>().ok()?.whole()).ok()?;
+        let bytes = u64::try_from(text.parse::<Quantity>().ok()?.value()).ok()?;
         (bytes > 0).then_some(Self { name, bytes, text })
     }
 }
@@ -59,7 +59,7 @@ fn pod_limit(pod: &Pod) -> Option<Quantity> {
 
 /// Whether a pod has any storage limit and so needs to be measured.
 pub fn has_limits(pod: &Pod) -> bool {
-    empty_dir_limits(pod).next().is_some() || pod_limit(pod).is_some_and(|limit| limit.whole() > 0)
+    empty_dir_limits(pod).next().is_some() || pod_limit(pod).is_some_and(|limit| limit.value() > 0)
 }
 
 /// Returns the first limit that the pod exceeds: a volume's, the pod's, or a container's.
@@ -74,7 +74,7 @@ pub fn find_violation(usage: &PodUsage) -> Option<Violation> {
         return Some(Violation { signal: "emptydirfs.limit", message });
     }
     if let Some(limit) = pod_limit(&usage.pod)
-        .filter(|limit| i128::from(usage.disk.bytes) > i128::from(limit.whole()))
+        .filter(|limit| i128::from(usage.disk.bytes) > i128::from(limit.value()))
     {
         let limit = limit.to_binary();
         let message = format!(

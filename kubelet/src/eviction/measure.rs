@@ -18,12 +18,12 @@ use crate::{
     volumes,
 };
 
-#[deprecated(note = "node=>observe_node")]
-pub async fn node(options: &Options) -> Observations {
+pub async fn observe_node(options: &Options) -> Observations {
     let Ok(stats) = options.cgroups.node_stats().await else { return Observations::new() };
     let root = options.root.clone();
     let capacity = options.capacity.memory_bytes;
-    let local = tokio::task::spawn_blocking(move || (disk::file_system(&root), processes())).await;
+    let local =
+        tokio::task::spawn_blocking(move || (disk::file_system(&root), observe_pids())).await;
     let (node_fs, processes) = local.unwrap_or_default();
     let mut observations = Observations::new();
     let mut add = |signal, available, capacity| {
@@ -36,7 +36,11 @@ pub async fn node(options: &Options) -> Observations {
     let pod_memory =
         allocatable(&options.capacity, &options.configuration.reserved, &Thresholds::new())
             .memory_bytes;
-    add(Signal::PodMemory, pod_memory.saturating_sub(stats.pods.memory_working_set), pod_memory);
+    add(
+        Signal::AllocatableMemory,
+        pod_memory.saturating_sub(stats.pods.memory_working_set),
+        pod_memory,
+    );
 
     let file_systems = [
         (Signal::NodeFs, Signal::NodeFsInodes, &node_fs),
@@ -53,8 +57,7 @@ pub async fn node(options: &Options) -> Observations {
 }
 
 /// The node's total and available PIDs.
-#[deprecated(note = "processes=>observe_pids")]
-pub fn processes() -> Option<Observation> {
+pub fn observe_pids() -> Option<Observation> {
     let read_number = |file: &str| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok();
     let capacity =
         read_number("/proc/sys/kernel/pid_max")?.min(read_number("/proc/sys/kernel/threads-max")?);
@@ -68,8 +71,7 @@ fn parse_thread_count(loadavg: &str) -> Option<u64> {
 }
 
 /// Measures a pod's usage. Returns `None` if it has no ready sandbox or stats are unavailable.
-#[deprecated(note = "pod=>pod_usage")]
-pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUsage> {
+pub async fn pod_usage(options: &Options, pod: Arc<Pod>) -> Option<PodUsage> {
     let runtime = &options.runtime;
     let sandboxes = runtime.list_sandboxes().await.ok()?;
     let mut ready = sandboxes.into_iter().filter(|sandbox| sandbox.state == SandboxState::Ready);
@@ -89,17 +91,18 @@ pub async fn pod(options: &Options, pod: Arc<Pod>) -> Option<PodUsage> {
     {
         let Ok(stats) = options.cgroups.container_stats(&container.id).await else { continue };
         let memory = stats.usage.memory_working_set;
-        usage.disk += DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes };
+        usage.disk +=
+            DiskUsage { bytes: stats.writable_layer_bytes, inodes: stats.writable_layer_inodes };
         match usage.containers.iter_mut().find(|existing| existing.name == container.name) {
             // Another instance of the same container, whose writable layer still uses disk.
             Some(existing) => {
                 existing.memory = existing.memory.max(memory);
-                existing.disk += stats.written_bytes;
+                existing.disk += stats.writable_layer_bytes;
             }
             None => usage.containers.push(ContainerUsage {
                 name: container.name,
                 memory,
-                disk: stats.written_bytes,
+                disk: stats.writable_layer_bytes,
             }),
         }
     }

@@ -21,7 +21,7 @@ use kontiki_client::events::{EventType, Recorder};
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
-    measure::processes,
+    measure::observe_pids,
     pressure::{Policy, SoftThreshold},
 };
 use self::{
@@ -77,7 +77,7 @@ impl Manager<'_> {
     async fn synchronize(&self, state: &mut ThresholdState) -> Option<PodUsage> {
         let policy = &self.options.configuration.eviction;
         let (pressures, shortages) =
-            state.evaluate(policy, &measure::node(self.options).await, Timestamp::now());
+            state.evaluate(policy, &measure::observe_node(self.options).await, Timestamp::now());
         self.health.set_pressures(pressures);
         if let Some(evicted) = self.evict_for_storage_limits().await {
             return Some(evicted);
@@ -93,8 +93,8 @@ impl Manager<'_> {
         if worst.signal.pressure() == Pressure::Disk {
             // Clean up terminated pods first, so that their images become unused.
             self.pods.clean_up_terminal_pods(self.options).await;
-            self.images.free(self.options, self.pods, u64::MAX).await;
-            let remaining = policy.shortages(&measure::node(self.options).await);
+            self.images.free_space(self.options, self.pods, u64::MAX).await;
+            let remaining = policy.shortages(&measure::observe_node(self.options).await);
             if !remaining.iter().any(|shortage| shortage.threshold_id() == worst.threshold_id()) {
                 return None;
             }
@@ -105,7 +105,7 @@ impl Manager<'_> {
     /// Evicts and returns a pod that exceeds an ephemeral storage limit, if any.
     async fn evict_for_storage_limits(&self) -> Option<PodUsage> {
         for pod in self.pods.active().into_iter().filter(|pod| limits::has_limits(pod)) {
-            let Some(usage) = measure::pod(self.options, pod).await else { continue };
+            let Some(usage) = measure::pod_usage(self.options, pod).await else { continue };
             if let Some(limits::Violation { signal, message }) = limits::find_violation(&usage)
                 && self.evict(
                     &usage,
@@ -114,7 +114,7 @@ impl Manager<'_> {
                     false,
                 )
             {
-                metrics::evicted(signal);
+                metrics::count_eviction(signal);
                 return Some(usage);
             }
         }
@@ -125,11 +125,11 @@ impl Manager<'_> {
     async fn evict_for_shortage(&self, shortage: &Shortage) -> Option<PodUsage> {
         let mut candidates = Vec::new();
         for pod in self.pods.active() {
-            candidates.extend(measure::pod(self.options, pod).await);
+            candidates.extend(measure::pod_usage(self.options, pod).await);
         }
         rank::rank(&mut candidates, shortage.signal);
         let max_grace = if shortage.is_soft {
-            self.options.configuration.eviction.grace_max
+            self.options.configuration.eviction.max_pod_grace_period
         } else {
             GRACE_MIN
         };
@@ -141,7 +141,7 @@ impl Manager<'_> {
             self.evict(usage, rank::eviction_message(shortage, usage), grace(usage), true)
         });
         if evicted.is_some() {
-            metrics::evicted(shortage.signal.name());
+            metrics::count_eviction(shortage.signal.name());
         } else {
             tracing::warn!(
                 resource = shortage.signal.resource(),

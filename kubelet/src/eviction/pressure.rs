@@ -22,14 +22,11 @@ pub struct Policy {
     pub soft: BTreeMap<Signal, SoftThreshold>,
     /// `evictionMinimumReclaim`: the headroom above a threshold that is required before evictions
     /// stop.
-    #[deprecated(note = "reclaim=>minimum_reclaim")]
-    pub reclaim: Thresholds,
+    pub minimum_reclaim: Thresholds,
     /// Maximum termination grace period for a soft eviction.
-    #[deprecated(note = "grace_max=>max_pod_grace_period")]
-    pub grace_max: Duration,
+    pub max_pod_grace_period: Duration,
     /// How long a pressure condition persists after its threshold was last met.
-    #[deprecated(note = "transition=>pressure_transition_period")]
-    pub transition: Duration,
+    pub pressure_transition_period: Duration,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,9 +73,11 @@ impl Policy {
     ) -> Vec<Shortage> {
         // The node's memory threshold also applies to allocatable memory. Otherwise the OOM killer
         // would pick the victim.
-        let pod_memory =
-            self.hard.get(&Signal::Memory).filter(|_| !self.hard.contains_key(&Signal::PodMemory));
-        let pod_memory = pod_memory.map(|threshold| (Signal::PodMemory, false, *threshold));
+        let pod_memory = self
+            .hard
+            .get(&Signal::Memory)
+            .filter(|_| !self.hard.contains_key(&Signal::AllocatableMemory));
+        let pod_memory = pod_memory.map(|threshold| (Signal::AllocatableMemory, false, *threshold));
         let hard = self
             .hard
             .iter()
@@ -88,16 +87,18 @@ impl Policy {
         let to_shortage = |(signal, is_soft, threshold): (Signal, bool, ThresholdValue)| {
             let observation =
                 observations.get(&signal).filter(|observation| observation.capacity > 0)?;
-            let threshold = threshold.of(observation.capacity);
+            let threshold = threshold.to_absolute(observation.capacity);
             let available = observation.available;
-            let node_signal = if signal == Signal::PodMemory { Signal::Memory } else { signal };
+            let node_signal =
+                if signal == Signal::AllocatableMemory { Signal::Memory } else { signal };
             let reclaim = self
-                .reclaim
+                .minimum_reclaim
                 .get(&signal)
-                .or_else(|| self.reclaim.get(&node_signal))
+                .or_else(|| self.minimum_reclaim.get(&node_signal))
                 .filter(|_| unresolved.contains(&ThresholdId { signal, is_soft }));
-            let required = threshold
-                .saturating_add(reclaim.map_or(0, |reclaim| reclaim.of(observation.capacity)));
+            let required = threshold.saturating_add(
+                reclaim.map_or(0, |reclaim| reclaim.to_absolute(observation.capacity)),
+            );
             (available < required).then_some(Shortage { signal, is_soft, threshold, available })
         };
         let mut met: Vec<_> = hard.chain(soft).filter_map(to_shortage).collect();
@@ -136,7 +137,7 @@ impl ThresholdState {
         };
         let mut met = policy.shortages_with_reclaim(observations, &self.unresolved);
         self.pressures.extend(met.iter().map(|shortage| (shortage.signal.pressure(), now)));
-        self.pressures.retain(|_, at| elapsed(at) <= policy.transition);
+        self.pressures.retain(|_, at| elapsed(at) <= policy.pressure_transition_period);
         let thresholds = met.iter().map(Shortage::threshold_id);
         self.first_met_at = thresholds
             .map(|threshold| (threshold, self.first_met_at.get(&threshold).copied().unwrap_or(now)))
@@ -159,21 +160,21 @@ mod tests {
     fn policy() -> Policy {
         Policy {
             hard: [
-                (Signal::Memory, ThresholdValue::Amount(100)),
+                (Signal::Memory, ThresholdValue::Quantity(100)),
                 (Signal::NodeFs, ThresholdValue::PartsPerMillion(100_000)),
             ]
             .into(),
             soft: [(
                 Signal::Memory,
                 SoftThreshold {
-                    value: ThresholdValue::Amount(200),
+                    value: ThresholdValue::Quantity(200),
                     grace_period: Duration::from_secs(30),
                 },
             )]
             .into(),
-            reclaim: [(Signal::Memory, ThresholdValue::Amount(50))].into(),
-            grace_max: Duration::ZERO,
-            transition: Duration::from_secs(60),
+            minimum_reclaim: [(Signal::Memory, ThresholdValue::Quantity(50))].into(),
+            max_pod_grace_period: Duration::ZERO,
+            pressure_transition_period: Duration::from_secs(60),
         }
     }
 
@@ -213,12 +214,17 @@ mod tests {
     fn memory_threshold_also_applies_to_allocatable_memory() {
         let observations = Observations::from([
             (Signal::Memory, Observation { available: 900, capacity: 1000 }),
-            (Signal::PodMemory, Observation { available: 99, capacity: 500 }),
+            (Signal::AllocatableMemory, Observation { available: 99, capacity: 500 }),
         ]);
         let shortages = policy().shortages(&observations);
         assert_eq!(
             shortages,
-            [Shortage { signal: Signal::PodMemory, is_soft: false, threshold: 100, available: 99 }]
+            [Shortage {
+                signal: Signal::AllocatableMemory,
+                is_soft: false,
+                threshold: 100,
+                available: 99
+            }]
         );
     }
 

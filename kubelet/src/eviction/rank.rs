@@ -37,10 +37,9 @@ pub struct PodUsage {
     pub empty_dirs: Vec<(String, u64)>,
 }
 
-#[deprecated(note = "requested=>pod_request")]
-fn requested(pod: &Pod, resource: &str) -> u64 {
+fn pod_request(pod: &Pod, resource: &str) -> u64 {
     let requests = kontiki_api::kinds::pod::resources::pod_requests(&resource_fields(pod));
-    requests.get(resource).and_then(|amount| u64::try_from(amount.whole()).ok()).unwrap_or(0)
+    requests.get(resource).and_then(|amount| u64::try_from(amount.value()).ok()).unwrap_or(0)
 }
 
 /// Sorts pods in eviction order: those that exceed their request first, then by lowest priority,
@@ -50,12 +49,12 @@ pub fn rank(pods: &mut [PodUsage], signal: Signal) {
         let priority = usage.pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0);
         let resource = signal.resource();
         let used = match signal {
-            Signal::Memory | Signal::PodMemory => usage.memory,
+            Signal::Memory | Signal::AllocatableMemory => usage.memory,
             Signal::NodeFs | Signal::ImageFs => usage.disk.bytes,
             Signal::NodeFsInodes | Signal::ImageFsInodes => usage.disk.inodes,
             Signal::Pid => usage.processes,
         };
-        let request = requested(&usage.pod, resource);
+        let request = pod_request(&usage.pod, resource);
         // PIDs cannot be requested, so no pod exceeds its request.
         let exceeds = signal != Signal::Pid && used > request;
         (Reverse(exceeds), priority, Reverse(i128::from(used) - i128::from(request)))
@@ -73,9 +72,8 @@ pub fn is_critical(pod: &Pod) -> bool {
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
 }
 
-#[deprecated(note = "bytes=>format_bytes")]
-fn bytes(amount: u64) -> String {
-    Quantity::from_whole(i64::try_from(amount).unwrap_or(i64::MAX)).to_binary()
+fn format_bytes(amount: u64) -> String {
+    Quantity::from_integer(i64::try_from(amount).unwrap_or(i64::MAX)).to_binary()
 }
 
 pub struct EvictionMessage {
@@ -90,7 +88,7 @@ pub fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> EvictionMessag
     let resource = shortage.signal.resource();
     let format_amount = |amount| match shortage.signal {
         Signal::NodeFsInodes | Signal::ImageFsInodes | Signal::Pid => format!("{amount}"),
-        _ => bytes(amount),
+        _ => format_bytes(amount),
     };
     let threshold = format_amount(shortage.threshold);
     let available = format_amount(shortage.available);
@@ -111,7 +109,7 @@ pub fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> EvictionMessag
         .filter(|_| resource == "memory");
     if let Some(request) = request {
         let name = model::name(&usage.pod);
-        let used = bytes(usage.memory);
+        let used = format_bytes(usage.memory);
         add_offender(&format!("Pod {name}"), &used, &request.0);
         annotations.extend([
             ("offending_pod".to_owned(), name.to_owned()),
@@ -122,7 +120,7 @@ pub fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> EvictionMessag
     let mut usages = Vec::new();
     for container in &usage.containers {
         let used = match shortage.signal {
-            Signal::Memory | Signal::PodMemory => container.memory,
+            Signal::Memory | Signal::AllocatableMemory => container.memory,
             Signal::NodeFs | Signal::ImageFs => container.disk,
             _ => continue,
         };
@@ -134,10 +132,10 @@ pub fn eviction_message(shortage: &Shortage, usage: &PodUsage) -> EvictionMessag
         let threshold = request
             .parse::<Quantity>()
             .ok()
-            .and_then(|request| u64::try_from(request.whole()).ok())
+            .and_then(|request| u64::try_from(request.value()).ok())
             .unwrap_or(0);
         if used > threshold {
-            let used = bytes(used);
+            let used = format_bytes(used);
             add_offender(&format!("Container {}", container.name), &used, request);
             names.push(container.name.as_str());
             usages.push(used);
@@ -251,7 +249,7 @@ mod tests {
         spec.resources =
             Some(serde_json::from_value(json!({"requests": {"memory": "5Mi"}})).unwrap());
         assert!(
-            message(Signal::PodMemory, &with_pod_resources).ends_with(
+            message(Signal::AllocatableMemory, &with_pod_resources).ends_with(
                 "Pod a was using 3Mi, request is 5Mi, has larger consumption of memory. "
             )
         );

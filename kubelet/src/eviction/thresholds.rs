@@ -14,8 +14,7 @@ pub enum Signal {
     /// Bytes of memory.
     Memory,
     /// Bytes of memory allocatable to pods.
-    #[deprecated(note = "PodMemory=>AllocatableMemory")]
-    PodMemory,
+    AllocatableMemory,
     /// Bytes of the file system of volumes and logs.
     NodeFs,
     /// Inodes of the node file system.
@@ -31,7 +30,7 @@ pub enum Signal {
 /// Every signal with its name in the configuration.
 const SIGNALS: [(Signal, &str); 7] = [
     (Signal::Memory, "memory.available"),
-    (Signal::PodMemory, "allocatableMemory.available"),
+    (Signal::AllocatableMemory, "allocatableMemory.available"),
     (Signal::NodeFs, "nodefs.available"),
     (Signal::NodeFsInodes, "nodefs.inodesFree"),
     (Signal::ImageFs, "imagefs.available"),
@@ -57,7 +56,7 @@ impl Signal {
     /// The node condition that the signal triggers.
     pub fn pressure(self) -> Pressure {
         match self {
-            Self::Memory | Self::PodMemory => Pressure::Memory,
+            Self::Memory | Self::AllocatableMemory => Pressure::Memory,
             Self::NodeFs | Self::NodeFsInodes | Self::ImageFs | Self::ImageFsInodes => {
                 Pressure::Disk
             }
@@ -68,7 +67,7 @@ impl Signal {
     /// The name of the starved resource.
     pub fn resource(self) -> &'static str {
         match self {
-            Self::Memory | Self::PodMemory => "memory",
+            Self::Memory | Self::AllocatableMemory => "memory",
             Self::NodeFs | Self::ImageFs => "ephemeral-storage",
             Self::NodeFsInodes | Self::ImageFsInodes => "inodes",
             Self::Pid => "pids",
@@ -80,8 +79,7 @@ impl Signal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ThresholdValue {
     /// An absolute quantity.
-    #[deprecated(note = "Amount=>Quantity")]
-    Amount(u64),
+    Quantity(u64),
     /// A fraction of capacity.
     PartsPerMillion(u32),
 }
@@ -89,7 +87,7 @@ pub enum ThresholdValue {
 impl std::fmt::Display for ThresholdValue {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Amount(amount) => write!(formatter, "{amount}"),
+            Self::Quantity(amount) => write!(formatter, "{amount}"),
             Self::PartsPerMillion(millionths) => {
                 write!(formatter, "{}%", f64::from(*millionths) / 10_000.0)
             }
@@ -99,10 +97,9 @@ impl std::fmt::Display for ThresholdValue {
 
 impl ThresholdValue {
     /// The threshold as an absolute amount, given the capacity.
-    #[deprecated(note = "of=>to_absolute")]
-    pub fn of(self, capacity: u64) -> u64 {
+    pub fn to_absolute(self, capacity: u64) -> u64 {
         match self {
-            Self::Amount(amount) => amount,
+            Self::Quantity(amount) => amount,
             Self::PartsPerMillion(millionths) => {
                 u64::try_from(u128::from(capacity) * u128::from(millionths) / 1_000_000)
                     .unwrap_or(u64::MAX)
@@ -142,9 +139,9 @@ pub fn parse(signal: &str, text: &str) -> Result<(Signal, Option<ThresholdValue>
     let amount = text
         .parse::<Quantity>()
         .ok()
-        .and_then(|amount| u64::try_from(amount.whole()).ok())
+        .and_then(|amount| u64::try_from(amount.value()).ok())
         .filter(|amount| *amount > 0);
-    Ok((*signal, Some(ThresholdValue::Amount(amount.ok_or(ParseError::InvalidQuantity)?))))
+    Ok((*signal, Some(ThresholdValue::Quantity(amount.ok_or(ParseError::InvalidQuantity)?))))
 }
 
 /// The measured value of one signal.
@@ -174,7 +171,7 @@ mod tests {
         assert_eq!(defaults().len(), DEFAULTS.len());
         assert_eq!(
             parse("memory.available", "100Mi"),
-            Ok((Signal::Memory, Some(ThresholdValue::Amount(100 << 20))))
+            Ok((Signal::Memory, Some(ThresholdValue::Quantity(100 << 20))))
         );
         assert_eq!(
             parse("nodefs.available", "12.5%"),
@@ -190,6 +187,6 @@ mod tests {
         ] {
             assert!(parse(signal, text).is_err(), "{signal} {text}");
         }
-        assert_eq!(ThresholdValue::PartsPerMillion(100_000).of(1000), 100);
+        assert_eq!(ThresholdValue::PartsPerMillion(100_000).to_absolute(1000), 100);
     }
 }

@@ -147,14 +147,12 @@ impl ImageAccess {
     }
 
     /// Whether every pod may use an image.
-    #[deprecated(note = "is_for_all=>is_public")]
-    pub fn is_for_all(&self, name: &str, id: &str) -> bool {
-        self.allow(name, id, &[])
+    pub fn is_public(&self, name: &str, id: &str) -> bool {
+        self.allows(name, id, &[])
     }
 
     /// Whether a pod with these credentials may use an image.
-    #[deprecated(note = "allow=>allows")]
-    pub fn allow(&self, name: &str, id: &str, credentials: &[Credential]) -> bool {
+    pub fn allows(&self, name: &str, id: &str, credentials: &[Credential]) -> bool {
         self.verification.is_exempt(name)
             || self.records.lock().allows(
                 name,
@@ -191,14 +189,12 @@ impl ImageAccess {
     }
 
     /// The IDs of images that have pull records.
-    #[deprecated(note = "private=>recorded_ids")]
-    pub fn private(&self) -> Vec<String> {
+    pub fn recorded_ids(&self) -> Vec<String> {
         self.records.lock().pulled.keys().cloned().collect()
     }
 
     /// Removes the records of images in `recorded` that have been deleted.
-    #[deprecated(note = "forget=>prune")]
-    pub fn forget(&self, recorded: &[String], exists: impl Fn(&str) -> bool) -> io::Result<()> {
+    pub fn prune(&self, recorded: &[String], exists: impl Fn(&str) -> bool) -> io::Result<()> {
         let mut pulls_in_progress = self.pulls_in_progress.lock();
         let is_deleted =
             |id: &String| recorded.contains(id) && !pulls_in_progress.contains(id) && !exists(id);
@@ -241,30 +237,30 @@ mod tests {
     fn private_image_requires_matching_credentials() {
         let directory = tempfile::tempdir().unwrap();
         let access = open(&directory).unwrap();
-        assert!(access.is_for_all(NAME, "1"), "it was never pulled with credentials");
+        assert!(access.is_public(NAME, "1"), "it was never pulled with credentials");
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         let access = open(&directory).unwrap();
-        assert!(!access.is_for_all(NAME, "1"));
+        assert!(!access.is_public(NAME, "1"));
         for (matching, may) in [
             (credential("a", "renewed"), true),
             (credential("b", "x"), true),
             (credential("b", "y"), false),
         ] {
             assert_eq!(
-                access.allow(NAME, "1", std::slice::from_ref(&matching)),
+                access.allows(NAME, "1", std::slice::from_ref(&matching)),
                 may,
                 "{matching:?}"
             );
         }
         assert!(
-            access.is_for_all("example.com/public", "1"),
+            access.is_public("example.com/public", "1"),
             "a name that was never pulled with credentials stays public"
         );
-        assert!(!access.is_for_all("", "1"), "a reference by image ID does not bypass the check");
+        assert!(!access.is_public("", "1"), "a reference by image ID does not bypass the check");
         access.record_anonymous_pull(NAME, "1").unwrap();
-        assert!(access.is_for_all(NAME, "1"), "the registry allows anonymous pulls");
-        access.forget(&access.private(), |_| true).unwrap();
-        access.forget(&access.private(), |_| false).unwrap();
+        assert!(access.is_public(NAME, "1"), "the registry allows anonymous pulls");
+        access.prune(&access.recorded_ids(), |_| true).unwrap();
+        access.prune(&access.recorded_ids(), |_| false).unwrap();
         assert_eq!(*access.records.lock(), Records::default());
     }
 
@@ -297,7 +293,7 @@ mod tests {
             .record_authenticated_pull(NAME, "1", credential("a", "x"))
             .unwrap();
         let access = open(&directory).unwrap();
-        assert!(!access.is_for_all(NAME, "1") && access.is_for_all("example.com/other", "2"));
+        assert!(!access.is_public(NAME, "1") && access.is_public("example.com/other", "2"));
     }
 
     #[test]
@@ -306,8 +302,8 @@ mod tests {
         let access = open(&directory).unwrap();
         access.record_authenticated_pull(NAME, "1", credential("a", "x")).unwrap();
         for (exists, is_known) in [(false, true), (true, true), (false, false)] {
-            access.forget(&access.private(), |_| exists).unwrap();
-            assert_eq!(!access.is_for_all(NAME, "1"), is_known);
+            access.prune(&access.recorded_ids(), |_| exists).unwrap();
+            assert_eq!(!access.is_public(NAME, "1"), is_known);
         }
     }
 
@@ -317,11 +313,11 @@ mod tests {
         for damaged in ["", "{\"pulled\":", "\0\0\0"] {
             fs::write(directory.path().join(FILE), damaged).unwrap();
             let access = open(&directory).unwrap();
-            assert!(!access.is_for_all(NAME, "1"));
+            assert!(!access.is_public(NAME, "1"));
             access.record_anonymous_pull(NAME, "1").unwrap();
             let access = open(&directory).unwrap();
             assert!(
-                access.is_for_all(NAME, "1") && !access.is_for_all(NAME, "2"),
+                access.is_public(NAME, "1") && !access.is_public(NAME, "2"),
                 "the anonymous pull and the loss of the records are both persisted"
             );
         }
@@ -331,11 +327,11 @@ mod tests {
     fn verification_policy_decides_whether_a_pull_record_is_required() {
         let directory = tempfile::tempdir().unwrap();
         let access = ImageAccess::open(directory.path(), Verification::All).unwrap();
-        assert!(!access.is_for_all(NAME, "1"), "an image without a pull record must be verified");
+        assert!(!access.is_public(NAME, "1"), "an image without a pull record must be verified");
         access.record_anonymous_pull(NAME, "1").unwrap();
-        assert!(access.is_for_all(NAME, "1") && !access.is_for_all("example.com/other", "1"));
+        assert!(access.is_public(NAME, "1") && !access.is_public("example.com/other", "1"));
         let access = ImageAccess::open(directory.path(), Verification::Never).unwrap();
         access.record_authenticated_pull(NAME, "2", credential("a", "x")).unwrap();
-        assert!(access.is_for_all(NAME, "2"));
+        assert!(access.is_public(NAME, "2"));
     }
 }

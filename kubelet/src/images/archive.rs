@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     pax::BLOCK,
-    tree::{self, at, invalid},
+    tree::{self, invalid_data, with_path},
 };
 
 /// Maximum number of entries in a tar file.
@@ -40,8 +40,8 @@ pub struct Member {
 impl Member {
     /// Opens the contents.
     pub fn open(&self) -> io::Result<impl Read + use<>> {
-        let mut file = File::open(&self.file).map_err(at(&self.file))?;
-        file.seek(SeekFrom::Start(self.offset)).map_err(at(&self.file))?;
+        let mut file = File::open(&self.file).map_err(with_path(&self.file))?;
+        file.seek(SeekFrom::Start(self.offset)).map_err(with_path(&self.file))?;
         Ok(file.take(self.size))
     }
 }
@@ -65,14 +65,13 @@ pub enum Archive {
 
 impl Archive {
     /// Indexes an uncompressed tar file.
-    #[deprecated(note = "tar=>open_tar")]
-    pub fn tar(path: &Path) -> io::Result<Self> {
-        let file = File::open(path).map_err(at(path))?;
-        let length = file.metadata().map_err(at(path))?.len();
+    pub fn open_tar(path: &Path) -> io::Result<Self> {
+        let file = File::open(path).map_err(with_path(path))?;
+        let length = file.metadata().map_err(with_path(path))?.len();
         // Replace the tar crate's error messages, which contain raw header bytes.
         let map_corrupt = |error: io::Error| match error.raw_os_error() {
-            Some(_) => at(path)(error),
-            None => invalid("the tar archive is truncated or corrupt"),
+            Some(_) => with_path(path)(error),
+            None => invalid_data("the tar archive is truncated or corrupt"),
         };
         let mut files = BTreeMap::<PathBuf, Member>::new();
         let mut links = BTreeMap::new();
@@ -80,7 +79,7 @@ impl Archive {
             tar::Archive::new(file).entries_with_seek().map_err(map_corrupt)?.enumerate()
         {
             if index >= ENTRIES_MAX {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "not an image archive: it has more than {ENTRIES_MAX} entries"
                 )));
             }
@@ -95,7 +94,7 @@ impl Archive {
                     size: entry.size(),
                 };
                 if member.offset.saturating_add(member.size) > length {
-                    return Err(invalid(format!(
+                    return Err(invalid_data(format!(
                         "the tar archive is truncated in {}",
                         name.display()
                     )));
@@ -137,12 +136,12 @@ impl Archive {
 
     /// Reads a small file.
     pub fn read(&self, name: &str) -> io::Result<Vec<u8>> {
-        let member = self.member(name).ok_or_else(|| missing(name))?;
+        let member = self.member(name).ok_or_else(|| missing_file_error(name))?;
         if member.size > DOCUMENT_BYTES_MAX {
-            return Err(invalid(format!("{name} is too large: {} bytes", member.size)));
+            return Err(invalid_data(format!("{name} is too large: {} bytes", member.size)));
         }
         let mut bytes = Vec::new();
-        member.open()?.read_to_end(&mut bytes).map_err(at(Path::new(name)))?;
+        member.open()?.read_to_end(&mut bytes).map_err(with_path(Path::new(name)))?;
         Ok(bytes)
     }
 
@@ -156,7 +155,6 @@ impl Archive {
 }
 
 /// The error for a file that an archive lacks.
-#[deprecated(note = "missing=>missing_file_error")]
-pub fn missing(name: &str) -> io::Error {
+pub fn missing_file_error(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{name} is missing from the archive"))
 }

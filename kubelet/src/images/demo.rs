@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 use super::{
     ImageStore, Import, Source, docker_archive,
     layout::Platform,
-    tree::{at, invalid},
+    tree::{invalid_data, with_path},
 };
 
 /// The name is under `localhost`, so that no runtime pulls it from a third party.
@@ -33,7 +33,7 @@ pub fn install(store: &Arc<ImageStore>, shim: &Path) -> io::Result<String> {
         .into_iter()
         .next()
         .map(|image| image.id)
-        .ok_or_else(|| invalid("the demo archive has no image"))
+        .ok_or_else(|| invalid_data("the demo archive has no image"))
 }
 
 /// The image as a Docker archive. Runs `shim`.
@@ -43,9 +43,9 @@ pub fn archive(shim: &Path) -> io::Result<Vec<u8>> {
         .env("LD_TRACE_LOADED_OBJECTS", "1")
         .stdin(Stdio::null())
         .output()?;
-    let mut files = vec![("bin/demo".to_owned(), fs::read(shim).map_err(at(shim))?)];
+    let mut files = vec![("bin/demo".to_owned(), fs::read(shim).map_err(with_path(shim))?)];
     for (name, source) in libraries(&String::from_utf8_lossy(&trace.stdout)) {
-        files.push((name, fs::read(&source).map_err(at(&source))?));
+        files.push((name, fs::read(&source).map_err(with_path(&source))?));
     }
     let layer = docker_archive::executable_layer(&files)?;
     let config = json!({

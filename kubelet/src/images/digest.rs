@@ -14,8 +14,7 @@ pub enum Hasher {
 
 impl Hasher {
     /// Creates a hasher with the same algorithm as `digest`. Defaults to SHA-256.
-    #[deprecated(note = "like=>for_digest")]
-    pub fn like(digest: &str) -> Self {
+    pub fn for_digest(digest: &str) -> Self {
         if digest.starts_with("sha512:") {
             Self::Sha512(Sha512::new())
         } else {

@@ -29,11 +29,9 @@ const GC_INTERVAL: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Policy {
     /// Disk usage percentage at which collection starts. 100 disables it.
-    #[deprecated(note = "high=>high_threshold_percent")]
-    pub high: u8,
+    pub high_threshold_percent: u8,
     /// Disk usage percentage at which collection stops.
-    #[deprecated(note = "low=>low_threshold_percent")]
-    pub low: u8,
+    pub low_threshold_percent: u8,
     /// Minimum age for removal. Newer images are kept, because their containers may be about to
     /// start.
     pub age_min: Duration,
@@ -63,7 +61,7 @@ impl Collector {
         recorder: &Recorder,
         cancel: CancellationToken,
     ) {
-        let policy = options.configuration.images;
+        let policy = options.configuration.image_gc;
         let mut interval = tokio::time::interval(GC_INTERVAL);
         loop {
             tokio::select! {
@@ -74,7 +72,7 @@ impl Collector {
             if let Some(bytes) =
                 bytes_to_free(policy, file_system.capacity_bytes, file_system.available_bytes)
             {
-                let freed = self.free(options, pods, bytes).await;
+                let freed = self.free_space(options, pods, bytes).await;
                 if freed < bytes {
                     let message = failure_message(
                         file_system.capacity_bytes,
@@ -89,7 +87,7 @@ impl Collector {
                         &message,
                     );
                 }
-            } else if policy.high < 100 || policy.age_max.is_some() {
+            } else if policy.high_threshold_percent < 100 || policy.age_max.is_some() {
                 let now = Timestamp::now();
                 let images = self.detect_images(options, pods, now).await;
                 let expired_images =
@@ -100,14 +98,13 @@ impl Collector {
     }
 
     /// Removes unused images until `bytes` are freed. Returns the bytes actually freed.
-    #[deprecated(note = "free=>free_space")]
-    pub async fn free(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
+    pub async fn free_space(&self, options: &Options, pods: &Handle, bytes: u64) -> u64 {
         let now = Timestamp::now();
         let images = self.detect_images(options, pods, now).await;
         let chosen = select_for_removal(
             &images,
             &self.usage.lock(),
-            options.configuration.images.age_min,
+            options.configuration.image_gc.age_min,
             bytes,
             now,
         );
@@ -220,8 +217,8 @@ fn failure_message(capacity: u64, available: u64, freed: u64) -> String {
 /// The bytes to free, or `None` if usage is below the high threshold.
 fn bytes_to_free(policy: Policy, capacity: u64, available: u64) -> Option<u64> {
     let used = used_percent(capacity, available)?;
-    let target_available = capacity / 100 * u64::from(100 - policy.low.min(100));
-    (policy.high < 100 && used >= u64::from(policy.high))
+    let target_available = capacity / 100 * u64::from(100 - policy.low_threshold_percent.min(100));
+    (policy.high_threshold_percent < 100 && used >= u64::from(policy.high_threshold_percent))
         .then(|| target_available.saturating_sub(available))
 }
 
@@ -276,10 +273,15 @@ mod tests {
 
     #[test]
     fn gc_frees_space_down_to_the_low_threshold() {
-        let policy = Policy { high: 85, low: 80, age_min: Duration::ZERO, age_max: None };
+        let policy = Policy {
+            high_threshold_percent: 85,
+            low_threshold_percent: 80,
+            age_min: Duration::ZERO,
+            age_max: None,
+        };
         assert_eq!(bytes_to_free(policy, 1000, 160), None);
         assert_eq!(bytes_to_free(policy, 1000, 150), Some(50));
-        assert_eq!(bytes_to_free(Policy { high: 100, ..policy }, 1000, 0), None);
+        assert_eq!(bytes_to_free(Policy { high_threshold_percent: 100, ..policy }, 1000, 0), None);
         assert_eq!(bytes_to_free(policy, 0, 0), None);
         let message = failure_message(100 << 30, 5 << 30, 7);
         assert!(

@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 
 use super::{
     ImageConfig, ImageRecord, ImageStore,
-    archive::{Archive, is_tar_header, missing},
+    archive::{Archive, is_tar_header, missing_file_error},
     compression, docker_archive,
     ingest::Ingest,
     layout::{self, Image, Layer, Platform},
     name,
-    tree::{at, invalid},
+    tree::{invalid_data, with_path},
 };
 
 /// Layers unpacked concurrently.
@@ -56,8 +56,7 @@ pub enum Progress {
 
 /// The result of an import.
 #[derive(Debug, Default)]
-#[deprecated(note = "Imported=>ImportResult")]
-pub struct Imported {
+pub struct ImportResult {
     /// The images, with the names that this import gave them.
     pub images: Vec<ImageRecord>,
     /// Problems that did not prevent the import.
@@ -77,8 +76,8 @@ pub struct Import<'a> {
 impl Import<'_> {
     /// Imports every image. Records are written only after all layers of all images are unpacked
     /// and verified.
-    pub fn run(&self, source: Source<'_>) -> io::Result<Imported> {
-        let Some(first) = self.stores.first() else { return Ok(Imported::default()) };
+    pub fn run(&self, source: Source<'_>) -> io::Result<ImportResult> {
+        let Some(first) = self.stores.first() else { return Ok(ImportResult::default()) };
         let spool = first.staging().new_path();
         let (images, imported) = self.read(source, &spool)?;
         let mut ingests_by_store = Vec::new();
@@ -107,15 +106,16 @@ impl Import<'_> {
     /// Converts every image to a Docker archive, the format that containerd imports, instead of
     /// storing it. The image at index n of the result is written to `n.tar` in `directory`. The
     /// caller removes the directory.
-    pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<Imported> {
+    pub fn convert(&self, source: Source<'_>, directory: &Path) -> io::Result<ImportResult> {
         let (images, imported) = self.read(source, &directory.join("spool"))?;
         for (index, (image, record)) in images.iter().zip(&imported.images).enumerate() {
             let path = directory.join(format!("{index}.tar"));
-            let mut archive = docker_archive::Writer::new(File::create(&path).map_err(at(&path))?);
+            let mut archive =
+                docker_archive::Writer::new(File::create(&path).map_err(with_path(&path))?);
             let members = image
                 .layers
                 .iter()
-                .map(|layer| layer.member.as_ref().ok_or_else(|| missing(&layer.name)));
+                .map(|layer| layer.member.as_ref().ok_or_else(|| missing_file_error(&layer.name)));
             let members = members.collect::<io::Result<Vec<_>>>()?;
             let mut done = 0;
             let total = members.iter().map(|member| member.size).sum();
@@ -124,7 +124,7 @@ impl Import<'_> {
                     done += bytes.len() as u64;
                     (self.progress)(Progress::Unpacking { done, total });
                 });
-                archive.add_layer(member.size, contents).map_err(at(&path))?;
+                archive.add_layer(member.size, contents).map_err(with_path(&path))?;
             }
             // Using the ID as a digest pins the image. It also gives an unnamed image a name, which
             // containerd requires.
@@ -137,7 +137,7 @@ impl Import<'_> {
             );
             archive
                 .finish(&image.config, &[record.tags.clone(), names].concat())
-                .map_err(at(&path))?;
+                .map_err(with_path(&path))?;
         }
         Ok(imported)
     }
@@ -152,21 +152,21 @@ impl Import<'_> {
 
     /// Lists an archive's images and builds their records. A compressed or streamed archive is
     /// first copied to `spool`, which the returned layers then refer to.
-    fn read(&self, source: Source<'_>, spool: &Path) -> io::Result<(Vec<Image>, Imported)> {
+    fn read(&self, source: Source<'_>, spool: &Path) -> io::Result<(Vec<Image>, ImportResult)> {
         if let Some(tag) = self.tag.filter(|tag| name::parse(tag).is_err()) {
-            return Err(invalid(format!("--tag {tag:?} is not a valid image name")));
+            return Err(invalid_data(format!("--tag {tag:?} is not a valid image name")));
         }
         let mut images = merge_duplicates(layout::find_images(&self.open(source, spool)?)?);
         if let Some(tag) = self.tag {
             let [image] = &mut images[..] else {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "--tag needs an archive with one image, and this one has {}",
                     images.len()
                 )));
             };
             image.names.push(tag.to_owned());
         }
-        let mut imported = Imported::default();
+        let mut imported = ImportResult::default();
         for image in &images {
             imported.images.push(build_record(image, &mut imported.warnings)?);
         }
@@ -180,12 +180,12 @@ impl Import<'_> {
             Source::Path(path) => path,
             Source::Stream(stream) => return self.spool(stream, None, spool),
         };
-        let mut file = File::open(path).map_err(at(path))?;
-        let head = compression::head(&mut file).map_err(at(path))?;
+        let mut file = File::open(path).map_err(with_path(path))?;
+        let head = compression::read_first_block(&mut file).map_err(with_path(path))?;
         let size =
             file.metadata().ok().filter(std::fs::Metadata::is_file).map(|metadata| metadata.len());
         if size.is_some() && is_tar_header(&head) {
-            Archive::tar(path)
+            Archive::open_tar(path)
         } else {
             self.spool(head.chain(file), size, spool)
         }
@@ -194,29 +194,29 @@ impl Import<'_> {
     fn spool(&self, source: impl Read, total: Option<u64>, spool: &Path) -> io::Result<Archive> {
         let map_corrupt = |error: io::Error| match error.raw_os_error() {
             Some(_) => error,
-            None => invalid(format!("the compressed data is truncated or corrupt: {error}")),
+            None => invalid_data(format!("the compressed data is truncated or corrupt: {error}")),
         };
         let mut done = 0;
         let mut tar = compression::decompress(compression::observe(source, |bytes| {
             done += bytes.len() as u64;
             (self.progress)(Progress::Reading { done, total });
         }))?;
-        let head = compression::head(&mut tar).map_err(map_corrupt)?;
+        let head = compression::read_first_block(&mut tar).map_err(map_corrupt)?;
         if head.is_empty() {
-            return Err(invalid("not an image archive: it is empty"));
+            return Err(invalid_data("not an image archive: it is empty"));
         }
         if !is_tar_header(&head) {
-            return Err(invalid(
+            return Err(invalid_data(
                 "not an image archive: expected a tar file, uncompressed or in gzip, zstd or xz",
             ));
         }
         let mut tar = head.chain(tar);
         let mut buffer = vec![0; 1 << 17];
-        let mut file = File::create(spool).map_err(at(spool))?;
+        let mut file = File::create(spool).map_err(with_path(spool))?;
         loop {
             match tar.read(&mut buffer).map_err(map_corrupt)? {
-                0 => return Archive::tar(spool),
-                read => file.write_all(&buffer[..read]).map_err(at(spool))?,
+                0 => return Archive::open_tar(spool),
+                read => file.write_all(&buffer[..read]).map_err(with_path(spool))?,
             }
         }
     }
@@ -236,7 +236,7 @@ impl Import<'_> {
             jobs.push((
                 ingest,
                 &layer.digest,
-                layer.member.as_ref().ok_or_else(|| missing(&layer.name))?,
+                layer.member.as_ref().ok_or_else(|| missing_file_error(&layer.name))?,
             ));
         }
         // `in_parallel` takes jobs from the end, so the largest layer starts first.

@@ -15,10 +15,10 @@ use tokio::runtime::Handle;
 
 use super::{
     ImageRecord, ImageStore,
-    layer::Unpacked,
+    layer::LayerMetadata,
     layer_variant,
     pool::{Lease, Pool},
-    tree::at,
+    tree::with_path,
 };
 
 /// An image being added. On drop, its layers are deleted unless an image or another ingest uses
@@ -55,7 +55,7 @@ impl Ingest {
     /// # Errors
     /// Unpacking fails, or the digest does not match.
     pub fn unpack(&self, layer: &str, compressed: &Path) -> io::Result<()> {
-        self.unpack_stream(layer, File::open(compressed).map_err(at(compressed))?)
+        self.unpack_stream(layer, File::open(compressed).map_err(with_path(compressed))?)
     }
 
     /// Like [`Self::unpack`], from a stream.
@@ -76,7 +76,7 @@ impl Ingest {
         let distinct: BTreeSet<&String> = self.layers.iter().collect();
         let size = distinct
             .into_iter()
-            .filter_map(|layer| Unpacked::of(&pool.layer(layer)))
+            .filter_map(|layer| LayerMetadata::read(&pool.layer(layer)))
             .map(|layer| layer.size)
             .sum();
         let _lock = self.store.lock()?;

@@ -23,7 +23,7 @@ use tar::EntryType;
 
 use super::{
     pax::{BLOCK, Records},
-    tree::{self, Attributes, at, invalid, opaque_xattr},
+    tree::{self, Attributes, invalid_data, opaque_xattr, with_path},
 };
 use crate::user_namespace;
 
@@ -36,37 +36,33 @@ const HEADER_BYTES_MAX: usize = 1 << 20;
 
 /// Metadata of an unpacked layer, stored in a file next to its directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Unpacked=>LayerMetadata")]
-pub struct Unpacked {
+pub struct LayerMetadata {
     /// Total size of the layer's files, in bytes.
     pub size: u64,
     /// Implied directories: parent directories that have no tar entry of their own.
-    #[deprecated(note = "implied=>implied_directories")]
-    pub implied: Vec<PathBuf>,
+    pub implied_directories: Vec<PathBuf>,
     /// Hard links whose target is not in this layer, as path and target.
     pub links: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Unpacked {
+impl LayerMetadata {
     /// The metadata file of a layer directory.
-    #[deprecated(note = "file=>path")]
-    pub fn file(layer: &Path) -> PathBuf {
+    pub fn path(layer: &Path) -> PathBuf {
         layer.with_extension("size")
     }
 
     /// Reads the metadata. Returns `None` if the layer does not exist.
-    #[deprecated(note = "of=>read")]
-    pub fn of(layer: &Path) -> Option<Self> {
+    pub fn read(layer: &Path) -> Option<Self> {
         if !layer.is_dir() {
             return None;
         }
-        let text = fs::read_to_string(Self::file(layer)).ok()?;
+        let text = fs::read_to_string(Self::path(layer)).ok()?;
         let mut lines = text.lines();
         let mut unpacked = Self { size: lines.next()?.parse().ok()?, ..Self::default() };
         for line in lines {
             match line.strip_prefix('\0') {
                 Some(link) => unpacked.links.push(serde_json::from_str(link).ok()?),
-                None => unpacked.implied.push(line.into()),
+                None => unpacked.implied_directories.push(line.into()),
             }
         }
         Some(unpacked)
@@ -78,7 +74,7 @@ impl Unpacked {
         // Paths that are not UTF-8 or contain a newline are skipped; such a directory keeps the
         // default owner and mode.
         let implied = self
-            .implied
+            .implied_directories
             .iter()
             .filter_map(|path| path.to_str())
             .filter(|path| !path.contains('\n'));
@@ -87,7 +83,7 @@ impl Unpacked {
         for link in &self.links {
             lines.push(format!("\0{}", serde_json::to_string(link)?));
         }
-        fs::write(file, lines.join("\n")).map_err(at(file))
+        fs::write(file, lines.join("\n")).map_err(with_path(file))
     }
 }
 
@@ -103,7 +99,7 @@ impl<R: Read> Read for HeaderRecorder<'_, R> {
         let read = self.source.read(buffer)?;
         if let Some(headers) = self.headers.borrow_mut().as_mut() {
             if headers.len() + read > HEADER_BYTES_MAX {
-                return Err(invalid("the headers of an entry exceed 1 MiB"));
+                return Err(invalid_data("the headers of an entry exceed 1 MiB"));
             }
             headers.extend_from_slice(&buffer[..read]);
         }
@@ -113,10 +109,10 @@ impl<R: Read> Read for HeaderRecorder<'_, R> {
 
 /// Unpacks into `target`, which is empty or missing. The caller detects truncation by the stream's
 /// digest.
-pub fn unpack(tar: impl Read, target: &Path) -> io::Result<Unpacked> {
+pub fn unpack(tar: impl Read, target: &Path) -> io::Result<LayerMetadata> {
     fs::create_dir_all(target)
         .and_then(|()| fs::set_permissions(target, PermissionsExt::from_mode(0o755)))
-        .map_err(at(target))?;
+        .map_err(with_path(target))?;
     let headers = RefCell::new(Some(Vec::new()));
     // Go accepts a stream that ends without the last file's padding, and some builders rely on
     // that.
@@ -135,11 +131,11 @@ pub fn unpack(tar: impl Read, target: &Path) -> io::Result<Unpacked> {
             kind => kind,
         };
         if kind != EntryType::XGlobalHeader {
-            writer.add(&path, kind, &mut entry, &records).map_err(at(&path))?;
+            writer.add(&path, kind, &mut entry, &records).map_err(with_path(&path))?;
         }
         // Holes take no space in the archive, so discarding them could take forever.
         if kind == EntryType::GNUSparse && entry.read(&mut [0])? > 0 {
-            return Err(invalid(format!("{}: unexpected sparse contents", path.display())));
+            return Err(invalid_data(format!("{}: unexpected sparse contents", path.display())));
         }
         io::copy(&mut entry, &mut io::sink())?;
         headers.replace(Some(Vec::new()));
@@ -178,12 +174,12 @@ impl Writer {
         }
         let path = parent.join(name);
         let file = self.root.join(&path);
-        let attributes = attributes(entry.header(), records)?;
+        let attributes = read_attributes(entry.header(), records)?;
         let link_target = || {
             entry
                 .link_name()?
                 .map(|to| to.into_owned())
-                .ok_or_else(|| invalid("the link has no target"))
+                .ok_or_else(|| invalid_data("the link has no target"))
         };
         match kind {
             EntryType::Directory => {
@@ -226,7 +222,7 @@ impl Writer {
                 )?;
             }
             other => {
-                return Err(invalid(format!(
+                return Err(invalid_data(format!(
                     "unsupported tar entry type {:?}",
                     char::from(other.as_byte())
                 )));
@@ -245,7 +241,7 @@ impl Writer {
                 .symlink_metadata()
                 .is_ok_and(|metadata| !tree::is_whiteout(&metadata))
             {
-                return Err(invalid(format!("{} is not a directory", path.display())));
+                return Err(invalid_data(format!("{} is not a directory", path.display())));
             }
             if !self.create_directory(path)? {
                 self.implied.insert(path.to_owned());
@@ -290,7 +286,7 @@ impl Writer {
     /// Hides `name` in the lower layers. A whiteout never removes an entry of its own layer.
     fn add_whiteout(&self, parent: &Path, name: &OsStr) -> io::Result<()> {
         if name.is_empty() || name == "." || name == ".." {
-            return Err(invalid("invalid whiteout name"));
+            return Err(invalid_data("invalid whiteout name"));
         }
         let file = self.root.join(parent).join(name);
         match file.symlink_metadata() {
@@ -302,7 +298,7 @@ impl Writer {
 
     fn add_hard_link(&mut self, path: PathBuf, target: &Path) -> io::Result<()> {
         let (Some(parent), Some(name)) = (target.parent(), target.file_name()) else {
-            return Err(invalid("the link's target is the root directory"));
+            return Err(invalid_data("the link's target is the root directory"));
         };
         let target = tree::resolve(&self.root, parent)?.join(name);
         if target == path {
@@ -318,24 +314,23 @@ impl Writer {
         Ok(())
     }
 
-    fn finish(self) -> io::Result<Unpacked> {
+    fn finish(self) -> io::Result<LayerMetadata> {
         for (path, time) in &self.times {
-            tree::set_modified(&self.root.join(path), *time).map_err(at(path))?;
+            tree::set_modified(&self.root.join(path), *time).map_err(with_path(path))?;
         }
-        Ok(Unpacked {
+        Ok(LayerMetadata {
             size: self.size,
-            implied: self.implied.into_iter().collect(),
+            implied_directories: self.implied.into_iter().collect(),
             links: self.links.into_iter().collect(),
         })
     }
 }
 
 /// Reads an entry's owner, mode, xattrs and mtime. Blank numeric fields count as zero, as in Go.
-#[deprecated(note = "attributes=>read_attributes")]
-fn attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes> {
+fn read_attributes(header: &tar::Header, records: &Records) -> io::Result<Attributes> {
     let id = |key: &str, field: io::Result<u64>| {
         let id = records.number(key).or(field.ok()).unwrap_or(0);
-        u32::try_from(id).map_err(|_| invalid(format!("{key} {id} is out of range")))
+        u32::try_from(id).map_err(|_| invalid_data(format!("{key} {id} is out of range")))
     };
     let seconds = header.mtime().ok().and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(0);
     Ok(Attributes {
@@ -352,7 +347,7 @@ pub fn join_within(target: &Path, path: &Path) -> io::Result<PathBuf> {
     for name in path.iter().filter(|name| *name != "/" && *name != ".") {
         joined.push(name);
         if name == ".." || joined.is_symlink() {
-            return Err(invalid(format!("{} is outside of the layer", path.display())));
+            return Err(invalid_data(format!("{} is outside of the layer", path.display())));
         }
     }
     Ok(joined)
@@ -400,11 +395,15 @@ mod tests {
         let unpacked = unpack(&layer(&entries)[..], directory.path()).unwrap();
         assert_eq!(
             unpacked,
-            Unpacked { size: 4, implied: vec!["usr".into(), "usr/bin".into()], links: Vec::new() }
+            LayerMetadata {
+                size: 4,
+                implied_directories: vec!["usr".into(), "usr/bin".into()],
+                links: Vec::new()
+            }
         );
         let path_in_layer = directory.path().join("etc");
-        unpacked.write(&Unpacked::file(&path_in_layer)).unwrap();
-        assert_eq!(Unpacked::of(&path_in_layer), Some(unpacked));
+        unpacked.write(&LayerMetadata::path(&path_in_layer)).unwrap();
+        assert_eq!(LayerMetadata::read(&path_in_layer), Some(unpacked));
         assert_eq!(fs::read_to_string(directory.path().join("etc/passwd")).unwrap(), "root");
     }
 
@@ -499,7 +498,7 @@ mod tests {
             .symlink("up", "../..");
         let unpacked = unpack(&layer.file("up/b", b"b").finish()[..], &target).unwrap();
         assert!(["above", "usr/lib/a", "b"].iter().all(|path| target.join(path).is_file()));
-        assert_eq!(unpacked.implied, ["usr", "usr/lib"].map(PathBuf::from));
+        assert_eq!(unpacked.implied_directories, ["usr", "usr/lib"].map(PathBuf::from));
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
         assert!(unpack(&Tar::new().file("a/.wh...", b"").finish()[..], &target).is_err());
     }

@@ -16,17 +16,16 @@ use std::{
 use sha2::{Digest, Sha256};
 
 use super::{
-    layer::{Unpacked, join_within},
+    layer::{LayerMetadata, join_within},
     pool::Pool,
-    tree::{self, Files, at, invalid},
+    tree::{self, FileStrategy, invalid_data, with_path},
 };
 
 /// Separates a layer's digest from the identifier of its variant.
 const VARIANT_SEPARATOR: char = '+';
 
 /// The layer that `name` is a variant of, or `name` itself.
-#[deprecated(note = "origin=>base_layer")]
-pub fn origin(name: &str) -> &str {
+pub fn base_layer(name: &str) -> &str {
     name.split_once(VARIANT_SEPARATOR).map_or(name, |(digest, _)| digest)
 }
 
@@ -40,10 +39,10 @@ pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>
         let missing = || {
             io::Error::new(io::ErrorKind::NotFound, format!("layer {} is missing", layer.display()))
         };
-        let unpacked = Unpacked::of(&layer).ok_or_else(missing)?;
+        let unpacked = LayerMetadata::read(&layer).ok_or_else(missing)?;
         let changes = Changes {
             links: link_sources(&lower_layers, &unpacked.links)?,
-            ..compute_changes(&lower_layers, &unpacked.implied)?
+            ..compute_changes(&lower_layers, &unpacked.implied_directories)?
         };
         let name = if changes.is_empty() {
             digest.clone()
@@ -52,7 +51,7 @@ pub fn resolve_layers(pool: &Pool, digests: &[String]) -> io::Result<Vec<String>
         };
         if !pool.layer(&name).is_dir() {
             let staged = pool.staging().new_path();
-            changes.create_variant(&layer, &staged).map_err(at(&layer))?;
+            changes.create_variant(&layer, &staged).map_err(with_path(&layer))?;
             pool.publish(&name, &staged)?;
         }
         lower_layers.push(pool.layer(&name));
@@ -70,7 +69,7 @@ fn link_sources(
         let parent = resolve_directory(lower_layers, target.parent().unwrap_or(target))?.path;
         match lookup(lower_layers, &parent.join(target.file_name().unwrap_or_default())) {
             Some((file, metadata)) if !metadata.is_dir() => Ok((path.clone(), file)),
-            _ => Err(invalid(format!(
+            _ => Err(invalid_data(format!(
                 "{} is a hard link to {}, which no layer contains",
                 path.display(),
                 target.display()
@@ -181,9 +180,9 @@ impl Changes {
 
     /// Creates the variant at `target`, with hard links to the files of `layer`.
     fn create_variant(&self, layer: &Path, target: &Path) -> io::Result<()> {
-        tree::duplicate(layer, target, Files::Link)?;
+        tree::duplicate(layer, target, FileStrategy::Link)?;
         for (path, source) in &self.links {
-            fs::hard_link(source, join_within(target, path)?).map_err(at(path))?;
+            fs::hard_link(source, join_within(target, path)?).map_err(with_path(path))?;
         }
         // Revalidate on every use, because the moves can relocate symlinks.
         let existing_directory = |directory: &Path| {

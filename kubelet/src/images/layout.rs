@@ -14,7 +14,7 @@ use super::{
     archive::{Archive, Member},
     config::{self, field},
     digest::Hasher,
-    tree::invalid,
+    tree::invalid_data,
 };
 
 /// Maximum number of descriptors visited in one archive. Nested indexes can make the count grow
@@ -101,7 +101,7 @@ pub fn find_images(archive: &Archive) -> io::Result<Vec<Image>> {
     let index = document("index.json")?;
     let manifest = document("manifest.json")?;
     if index.is_none() && manifest.is_none() {
-        return Err(invalid(unknown_format(archive)));
+        return Err(invalid_data(unknown_format(archive)));
     }
     let mut reader = Reader { archive, visited: 0, missing_blob_error: None };
     let mut groups = index.as_ref().map_or(Ok(Vec::new()), |index| reader.read_oci_index(index))?;
@@ -118,7 +118,7 @@ pub fn find_images(archive: &Archive) -> io::Result<Vec<Image>> {
     match reader.missing_blob_error {
         _ if !images.is_empty() => Ok(images),
         Some(error) => Err(error),
-        None => Err(invalid("the archive contains no container image")),
+        None => Err(invalid_data("the archive contains no container image")),
     }
 }
 
@@ -203,7 +203,7 @@ impl Reader<'_> {
     ) -> io::Result<Vec<Image>> {
         self.visited += 1;
         if self.visited > DESCRIPTORS_MAX || parents.len() > DEPTH_MAX {
-            return Err(invalid("the archive's indexes are too large or nested too deeply"));
+            return Err(invalid_data("the archive's indexes are too large or nested too deeply"));
         }
         let is_attestation = descriptor["platform"]["os"] == "unknown"
             || descriptor["annotations"]["vnd.docker.reference.type"].is_string();
@@ -232,7 +232,7 @@ impl Reader<'_> {
     /// digest of `document`.
     fn read_document(&mut self, document: &Value, digests: &[String]) -> io::Result<Vec<Image>> {
         if document["schemaVersion"] == 1 {
-            return Err(invalid("Docker schema 1 manifests are not supported"));
+            return Err(invalid_data("Docker schema 1 manifests are not supported"));
         }
         if let Some(manifests) = document["manifests"].as_array() {
             let nested =
@@ -263,7 +263,7 @@ impl Reader<'_> {
         for entry in entries {
             let config = field(entry, "Config")
                 .as_str()
-                .ok_or_else(|| invalid("manifest.json: an entry has no Config"))?;
+                .ok_or_else(|| invalid_data("manifest.json: an entry has no Config"))?;
             let strings = |key: &str| {
                 items(field(entry, key)).map(|item| text(item).to_owned()).collect::<Vec<_>>()
             };
@@ -301,7 +301,7 @@ impl Reader<'_> {
         let id = digest("", &config);
         let document = parse(&format!("the configuration {id}"), &config)?;
         let digests = config::diff_ids(&config, layers.len())
-            .map_err(|error| invalid(format!("image {id}: {error:#}")))?;
+            .map_err(|error| invalid_data(format!("image {id}: {error:#}")))?;
         let layers = digests.into_iter().zip(layers).map(|(digest, name)| Layer {
             digest,
             member: self.archive.member(&name),
@@ -338,7 +338,7 @@ impl Reader<'_> {
         let expected = text(&descriptor["digest"]);
         match self.archive.read(&name) {
             Ok(bytes) if digest(expected, &bytes) == expected => Ok(Some(bytes)),
-            Ok(_) => Err(invalid(format!("{name} does not match its digest"))),
+            Ok(_) => Err(invalid_data(format!("{name} does not match its digest"))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 self.missing_blob_error.get_or_insert(error);
                 Ok(None)
@@ -355,14 +355,14 @@ fn annotated_name(descriptor: &Value) -> Option<&str> {
 
 /// The digest of `bytes` with the algorithm of `reference_digest`; SHA-256 by default.
 fn digest(reference_digest: &str, bytes: &[u8]) -> String {
-    let mut hasher = Hasher::like(reference_digest);
+    let mut hasher = Hasher::for_digest(reference_digest);
     hasher.update(bytes);
     hasher.finish()
 }
 
 fn parse(name: &str, bytes: &[u8]) -> io::Result<Value> {
     serde_json::from_slice(bytes)
-        .map_err(|error| invalid(format!("{name} is not valid JSON: {error}")))
+        .map_err(|error| invalid_data(format!("{name} is not valid JSON: {error}")))
 }
 
 fn items(list: &Value) -> impl Iterator<Item = &Value> {

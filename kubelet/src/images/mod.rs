@@ -40,7 +40,7 @@ pub mod verification;
 mod zstd;
 
 pub use self::config::ImageConfig;
-pub use self::import::{Import, Imported, Progress, Source};
+pub use self::import::{Import, ImportResult, Progress, Source};
 pub use self::keyring::matches_pattern;
-pub use self::pull::{Found, PULLS_AT_ONCE, Puller};
+pub use self::pull::{BeforeCommit, DEFAULT_PARALLEL_PULLS, Puller};
 pub use self::store::{ImageRecord, ImageStore, Origin};

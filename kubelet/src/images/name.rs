@@ -50,8 +50,7 @@ pub fn repository(reference: &Reference) -> String {
 }
 
 /// The normalized name with its tag, or `None` if the reference has a digest.
-#[deprecated(note = "tagged=>tagged_name")]
-pub fn tagged(reference: &Reference) -> Option<String> {
+pub fn tagged_name(reference: &Reference) -> Option<String> {
     let tag = reference.tag()?;
     reference.digest().is_none().then(|| format!("{}:{tag}", repository(reference)))
 }
@@ -72,7 +71,7 @@ mod tests {
             ("registry.k8s.io/pause:3.10", "registry.k8s.io/pause:3.10"),
         ];
         for (image, expected) in cases {
-            assert_eq!(tagged(&parse(image).unwrap()).as_deref(), Some(expected));
+            assert_eq!(tagged_name(&parse(image).unwrap()).as_deref(), Some(expected));
         }
     }
 

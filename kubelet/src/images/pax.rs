@@ -12,7 +12,7 @@ use std::{
 
 use rustix::fs::Timespec;
 
-use super::tree::invalid;
+use super::tree::invalid_data;
 
 /// The size of a tar block, in bytes.
 pub const BLOCK: usize = 512;
@@ -75,7 +75,9 @@ impl Records {
     /// Writes an entry's contents to a file, expanding a sparse file.
     pub fn write_contents(&self, mut contents: impl Read, file: &mut File) -> io::Result<()> {
         if self.get("GNU.sparse.size").is_some() {
-            return Err(invalid("sparse files in the PAX formats 0.0 and 0.1 are not supported"));
+            return Err(invalid_data(
+                "sparse files in the PAX formats 0.0 and 0.1 are not supported",
+            ));
         }
         let Some(size) = self.number("GNU.sparse.realsize") else {
             let mut buffered = io::BufWriter::with_capacity(1 << 16, file);
@@ -89,11 +91,11 @@ impl Records {
         let mut number = || -> io::Result<u64> {
             let mut line = String::new();
             map_bytes += contents.by_ref().take(24).read_line(&mut line)?;
-            line.trim_end().parse().map_err(|_| invalid("invalid sparse map"))
+            line.trim_end().parse().map_err(|_| invalid_data("invalid sparse map"))
         };
         let count = Some(number()?)
             .filter(|count| *count <= REGIONS_MAX)
-            .ok_or_else(|| invalid("sparse map is too long"))?;
+            .ok_or_else(|| invalid_data("sparse map is too long"))?;
         let regions =
             (0..count).map(|_| Ok((number()?, number()?))).collect::<io::Result<Vec<_>>>()?;
         contents.read_exact(&mut [0; BLOCK][..map_bytes.next_multiple_of(BLOCK) - map_bytes])?;

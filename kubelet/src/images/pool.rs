@@ -25,10 +25,10 @@ use std::{
 
 use super::{
     compression,
-    layer::Unpacked,
+    layer::LayerMetadata,
     layer_variant,
     staging::{self, StagedPath, StagingDir, ignore_not_found},
-    tree::at,
+    tree::with_path,
 };
 
 /// Extension of lease files.
@@ -68,7 +68,7 @@ impl Pool {
     /// Opens or creates a pool. The caller sweeps it before using its layers.
     pub fn open(root: &Path) -> io::Result<Self> {
         for directory in ["layers", "references", "locks"].map(|name| root.join(name)) {
-            fs::create_dir_all(&directory).map_err(at(&directory))?;
+            fs::create_dir_all(&directory).map_err(with_path(&directory))?;
         }
         Ok(Self { root: root.to_owned(), staging: StagingDir::open(&root.join("downloads"))? })
     }
@@ -85,7 +85,7 @@ impl Pool {
 
     /// Whether a layer is unpacked. The result stays valid only under a lease.
     pub fn has(&self, layer: &str) -> bool {
-        Unpacked::of(&self.layer(layer)).is_some()
+        LayerMetadata::read(&self.layer(layer)).is_some()
     }
 
     /// Serialises sweeps with the creation of leases and staging directories.
@@ -99,7 +99,7 @@ impl Pool {
             self.staging.directory().join(format!("{}.{LEASE_EXTENSION}", uuid::Uuid::new_v4()));
         let lease = Lease { pool: Arc::clone(self), file };
         let _lock = self.lock()?;
-        fs::write(&lease.file, layers.join("\n")).map_err(at(&lease.file))?;
+        fs::write(&lease.file, layers.join("\n")).map_err(with_path(&lease.file))?;
         Ok(lease)
     }
 
@@ -112,8 +112,8 @@ impl Pool {
             .create(true)
             .truncate(false)
             .open(&path)
-            .map_err(at(&path))?;
-        self.wait_for_lock(layer, &lock, STALL_TIMEOUT).map_err(at(&path))?;
+            .map_err(with_path(&path))?;
+        self.wait_for_lock(layer, &lock, STALL_TIMEOUT).map_err(with_path(&path))?;
         if self.has(layer) {
             return Ok(());
         }
@@ -129,8 +129,8 @@ impl Pool {
         if self.has(layer) {
             return Ok(());
         }
-        let file = Unpacked::file(&self.layer(layer));
-        fs::rename(&*metadata, &file).map_err(at(&file))?;
+        let file = LayerMetadata::path(&self.layer(layer));
+        fs::rename(&*metadata, &file).map_err(with_path(&file))?;
         self.publish(layer, &directory)
     }
 
@@ -160,14 +160,14 @@ impl Pool {
         // Check for an existing layer under the lock: `rename` would replace an empty layer
         // directory, which may be mounted.
         let _lock = self.lock()?;
-        if layer.is_dir() { Ok(()) } else { fs::rename(staged, &layer).map_err(at(&layer)) }
+        if layer.is_dir() { Ok(()) } else { fs::rename(staged, &layer).map_err(with_path(&layer)) }
     }
 
     /// Makes all layers durable.
     pub fn sync(&self) -> io::Result<()> {
         File::open(&self.root)
             .and_then(|root| Ok(nix::unistd::syncfs(root)?))
-            .map_err(at(&self.root))
+            .map_err(with_path(&self.root))
     }
 
     /// Durably replaces a store's references. The caller holds a lease on the layers that it adds.
@@ -186,7 +186,7 @@ impl Pool {
             fs::rename(&*staged, &file)?;
             File::open(&directory)?.sync_all()
         };
-        replace().map_err(at(&file))
+        replace().map_err(with_path(&file))
     }
 
     /// Removes the layers that are not leased, referenced or in `keep`, and the staging directories
@@ -216,7 +216,7 @@ impl Pool {
         }
         for path in [list(&self.root.join("layers"))?, list(&self.root.join("locks"))?].concat() {
             let name = path.file_stem().unwrap_or_default().to_string_lossy();
-            if !leased.contains(layer_variant::origin(&name)) && !referenced.contains(&*name) {
+            if !leased.contains(layer_variant::base_layer(&name)) && !referenced.contains(&*name) {
                 garbage.push(self.staging.discard(&path)?);
             }
         }
@@ -235,14 +235,14 @@ fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let result = fs::read_dir(directory).and_then(|mut entries| {
         entries.try_for_each(|entry| entry.map(|entry| paths.push(entry.path())))
     });
-    ignore_not_found(result).map_err(at(directory))?;
+    ignore_not_found(result).map_err(with_path(directory))?;
     Ok(paths)
 }
 
 /// Adds the layers that a lease or reference file lists, as file names.
 fn read_names(file: &Path, names: &mut BTreeSet<String>) -> io::Result<()> {
     ignore_not_found(fs::read_to_string(file).map(|text| names.extend(text.lines().map(file_name))))
-        .map_err(at(file))
+        .map_err(with_path(file))
 }
 
 #[cfg(test)]

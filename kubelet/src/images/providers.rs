@@ -25,7 +25,7 @@ use tokio::{io::AsyncWriteExt, time::Instant};
 
 pub use self::{
     configuration::Error,
-    service_account::{Account, Owner},
+    service_account::{ServiceAccountMetadata, ServiceAccountSource},
 };
 use self::{
     configuration::{CacheType, Provider},
@@ -105,8 +105,7 @@ impl Providers {
 
     /// Node-level credentials for `repository`, a full image name without a tag. Failing providers
     /// are skipped. `has_service_account` is whether the pulling pod has a ServiceAccount.
-    #[deprecated(note = "credentials=>node_credentials")]
-    pub async fn credentials(
+    pub async fn node_credentials(
         &self,
         repository: &str,
         has_service_account: bool,
@@ -125,11 +124,10 @@ impl Providers {
 
     /// Credentials that providers issue for the pulling pod's ServiceAccount, each with the
     /// ServiceAccount's UID.
-    #[deprecated(note = "credentials_of=>service_account_credentials")]
-    pub async fn credentials_of(
+    pub async fn service_account_credentials(
         &self,
         repository: &str,
-        source: &dyn Owner,
+        source: &dyn ServiceAccountSource,
     ) -> Vec<(RegistryAuth, String)> {
         let mut credentials = Vec::new();
         for (provider, attributes) in self
@@ -207,7 +205,11 @@ impl Providers {
             tokio::time::timeout(EXEC_TIMEOUT, self.run(provider, repository, account)).await;
         let output =
             output.unwrap_or_else(|_| Err(anyhow!("the provider did not respond within a minute")));
-        metrics::credential_provider_call(&provider.name, output.is_err(), started_at.elapsed());
+        metrics::record_credential_provider_call(
+            &provider.name,
+            output.is_err(),
+            started_at.elapsed(),
+        );
         // The output may contain a password, so keep it out of the error.
         let response: Response = serde_json::from_slice(&output?)
             .map_err(|_| anyhow!("the response is not a CredentialProviderResponse"))?;
@@ -335,14 +337,18 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
     struct MockServiceAccount(&'static str, &'static [(&'static str, &'static str)]);
 
     #[async_trait::async_trait]
-    impl Owner for MockServiceAccount {
-        async fn service_account(&self) -> anyhow::Result<Account> {
+    impl ServiceAccountSource for MockServiceAccount {
+        async fn service_account(&self) -> anyhow::Result<ServiceAccountMetadata> {
             let annotations = self
                 .1
                 .iter()
                 .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
                 .collect();
-            Ok(Account { name: "ns/builder".into(), uid: self.0.into(), annotations })
+            Ok(ServiceAccountMetadata {
+                name: "ns/builder".into(),
+                uid: self.0.into(),
+                annotations,
+            })
         }
 
         async fn token(&self, audience: &str) -> anyhow::Result<String> {
@@ -361,17 +367,21 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
             Providers::parse(&format!("{CONFIGURATION}{attributes}"), directory.path()).unwrap();
         let image = "r.example.com/a";
         assert!(
-            providers.credentials(image, true).await.is_empty(),
+            providers.node_credentials(image, true).await.is_empty(),
             "a ServiceAccount provider returns no node-level credentials"
         );
         assert!(
-            providers.credentials_of(image, &MockServiceAccount("1", &[])).await.is_empty(),
+            providers
+                .service_account_credentials(image, &MockServiceAccount("1", &[]))
+                .await
+                .is_empty(),
             "the ServiceAccount lacks the required annotation"
         );
         let annotated: &[_] = &[("example.com/role", "reader"), ("other", "secret")];
         for uid in ["1", "1", "2"] {
-            let credentials =
-                providers.credentials_of(image, &MockServiceAccount(uid, annotated)).await;
+            let credentials = providers
+                .service_account_credentials(image, &MockServiceAccount(uid, annotated))
+                .await;
             assert_eq!((credentials.len(), credentials[0].1.as_str()), (1, uid));
         }
         let requests = logged_requests(&directory);
@@ -385,14 +395,14 @@ echo '{"kind": "CredentialProviderResponse", "apiVersion": "credentialprovider.k
         let directory = provider_script();
         let providers = Providers::parse(CONFIGURATION, directory.path()).unwrap();
         for image in ["r.example.com/a", "r.example.com/b"] {
-            let credentials = providers.credentials(image, true).await;
+            let credentials = providers.node_credentials(image, true).await;
             let credentials: Vec<_> = credentials
                 .iter()
                 .map(|auth| (auth.username.as_str(), auth.password.as_str()))
                 .collect();
             assert_eq!(credentials, [("node", "get")], "{image}");
         }
-        assert!(providers.credentials("docker.io/library/nginx", true).await.is_empty());
+        assert!(providers.node_credentials("docker.io/library/nginx", true).await.is_empty());
         let requests = logged_requests(&directory);
         assert_eq!(requests.len(), 1, "the response is cached for the whole registry");
         assert_eq!(requests[0]["image"], "r.example.com/a");

@@ -28,8 +28,7 @@ use crate::{
 };
 
 /// Default number of concurrent image pulls, matching the kubelet's default `registryPullQPS`.
-#[deprecated(note = "PULLS_AT_ONCE=>DEFAULT_PARALLEL_PULLS")]
-pub const PULLS_AT_ONCE: usize = 5;
+pub const DEFAULT_PARALLEL_PULLS: usize = 5;
 /// Maximum number of concurrent downloads per pull; containerd's default
 /// `max_concurrent_downloads`.
 const DOWNLOADS_MAX: usize = 3;
@@ -48,19 +47,16 @@ enum PullError {
 
 /// Called with an image's ID before the image becomes visible in the store. An error cancels the
 /// pull.
-#[deprecated(note = "Found=>BeforeCommit")]
-pub type Found<'a> = dyn Fn(&str) -> io::Result<()> + Sync + 'a;
+pub type BeforeCommit<'a> = dyn Fn(&str) -> io::Result<()> + Sync + 'a;
 
 /// Pulls images into a store.
 pub struct Puller {
     store: Arc<ImageStore>,
     registries: Registries,
     proxies: Arc<Proxies>,
-    #[deprecated(note = "pulls=>pull_permits")]
-    pulls: Semaphore,
+    pull_permits: Semaphore,
     reference_locks: KeyLocks,
-    #[deprecated(note = "layers=>layer_locks")]
-    layers: KeyLocks,
+    layer_locks: KeyLocks,
 }
 
 /// The state that the layers of one pull share.
@@ -68,8 +64,7 @@ struct Pull<'a> {
     reference: &'a Reference,
     sources: Sources<'a>,
     ingest: Arc<Ingest>,
-    #[deprecated(note = "downloads=>download_permits")]
-    downloads: Semaphore,
+    download_permits: Semaphore,
 }
 
 impl Puller {
@@ -87,9 +82,9 @@ impl Puller {
             store,
             registries,
             proxies: Arc::new(Proxies::new(proxy.as_deref(), |name| std::env::var(name).ok())),
-            pulls: Semaphore::new(pulls_max.min(Semaphore::MAX_PERMITS)),
+            pull_permits: Semaphore::new(pulls_max.min(Semaphore::MAX_PERMITS)),
             reference_locks: KeyLocks::default(),
-            layers: KeyLocks::default(),
+            layer_locks: KeyLocks::default(),
         }
     }
 
@@ -99,7 +94,7 @@ impl Puller {
         &self,
         image: &str,
         auth: Option<&RegistryAuth>,
-        before_commit: &Found<'_>,
+        before_commit: &BeforeCommit<'_>,
     ) -> Result<Arc<ImageRecord>, RuntimeError> {
         let reference = name::parse(image)?;
         let full_name = reference.whole();
@@ -116,9 +111,9 @@ impl Puller {
         &self,
         reference: &Reference,
         auth: Option<&RegistryAuth>,
-        before_commit: &Found<'_>,
+        before_commit: &BeforeCommit<'_>,
     ) -> Result<Arc<ImageRecord>, PullError> {
-        let _permit = self.pulls.acquire().await.map_err(io::Error::other)?;
+        let _permit = self.pull_permits.acquire().await.map_err(io::Error::other)?;
         let mut sources = Sources::new(reference, auth, &self.registries, &self.proxies);
         let stored = self
             .store
@@ -133,7 +128,8 @@ impl Puller {
         };
         let (image, layers) = fetch_config(reference, &manifest, &sources).await?;
         let ingest = Arc::new(Ingest::new(&self.store, layers.clone()));
-        let pull = Pull { reference, sources, ingest, downloads: Semaphore::new(DOWNLOADS_MAX) };
+        let pull =
+            Pull { reference, sources, ingest, download_permits: Semaphore::new(DOWNLOADS_MAX) };
         if self.store.find_complete(&image.id).is_none() {
             let mut seen = BTreeSet::new();
             let distinct: Vec<usize> =
@@ -163,12 +159,13 @@ impl Puller {
     ) -> Result<(), PullError> {
         // Lock per registry, so that a stalled registry cannot block pulls of the same layer from
         // other registries.
-        let _exclusive = self.layers.lock(&format!("{} {layer}", pull.reference.registry())).await;
+        let _exclusive =
+            self.layer_locks.lock(&format!("{} {layer}", pull.reference.registry())).await;
         if pull.ingest.has(layer) {
             return Ok(());
         }
         let file = self.store.staging().new_path();
-        let permit = pull.downloads.acquire().await.map_err(io::Error::other)?;
+        let permit = pull.download_permits.acquire().await.map_err(io::Error::other)?;
         // Create the file synchronously: an async create could complete after a cancelled pull has
         // cleaned up, leaking the file.
         let create = || std::fs::File::create(&*file).map(tokio::fs::File::from_std);
@@ -208,7 +205,7 @@ async fn fetch_config(
     let image = ImageRecord {
         id: manifest.config.digest.clone(),
         origin: super::Origin::Pulled,
-        tags: name::tagged(reference).into_iter().collect(),
+        tags: name::tagged_name(reference).into_iter().collect(),
         digests: manifest.digests.iter().map(|digest| format!("{repository}@{digest}")).collect(),
         config: ImageConfig::parse(&config)
             .map_err(|error| PullError::Failed(error.to_string()))?,

@@ -151,7 +151,7 @@ impl<'a> Registry<'a> {
     async fn send_authorized(&self, request: &Request) -> Result<Response, RegistryError> {
         let authorizer = self.authorizer(&request.url);
         let mut sent = authorizer.header(&self.transport).await?;
-        let mut response = self.transport.send(&request.authorized(sent.clone())).await?;
+        let mut response = self.transport.send(&request.with_authorization(sent.clone())).await?;
         let may_be_hidden =
             matches!(response.status(), StatusCode::FORBIDDEN | StatusCode::NOT_FOUND);
         if may_be_hidden
@@ -162,14 +162,14 @@ impl<'a> Registry<'a> {
             return Ok(self.send_after_probe(request, &authorizer).await.unwrap_or(response));
         }
         for _ in 0..CHALLENGES_MAX {
-            let Some(challenge) = Challenge::of(&response) else { break };
+            let Some(challenge) = Challenge::from_response(&response) else { break };
             let Some(authorization) =
-                authorizer.answer(&self.transport, challenge, sent.as_ref()).await?
+                authorizer.respond_to_challenge(&self.transport, challenge, sent.as_ref()).await?
             else {
                 break;
             };
             sent = Some(authorization.header);
-            response = self.transport.send(&request.authorized(sent.clone())).await?;
+            response = self.transport.send(&request.with_authorization(sent.clone())).await?;
             if authorization.is_fresh {
                 break;
             }
@@ -187,10 +187,14 @@ impl<'a> Registry<'a> {
     ) -> Option<Response> {
         let probe =
             Request::get(request.url.join(&format!("{}/", self.endpoint.root.path())).ok()?);
-        let challenge = Challenge::of(&self.transport.send(&probe).await.ok()?)?;
-        let authorization = authorizer.answer(&self.transport, challenge, None).await.ok()??;
-        let response =
-            self.transport.send(&request.authorized(Some(authorization.header))).await.ok()?;
+        let challenge = Challenge::from_response(&self.transport.send(&probe).await.ok()?)?;
+        let authorization =
+            authorizer.respond_to_challenge(&self.transport, challenge, None).await.ok()??;
+        let response = self
+            .transport
+            .send(&request.with_authorization(Some(authorization.header)))
+            .await
+            .ok()?;
         (response.status() != StatusCode::UNAUTHORIZED).then_some(response)
     }
 

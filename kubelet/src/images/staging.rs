@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::tree::at;
+use super::tree::with_path;
 
 /// Timeout for locks that are normally held for milliseconds.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,11 +19,11 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Locks a directory against other threads and processes until the result is dropped. Not
 /// reentrant.
 pub fn lock(directory: &Path) -> io::Result<File> {
-    let file = File::open(directory).map_err(at(directory))?;
+    let file = File::open(directory).map_err(with_path(directory))?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    while !try_lock(&file).map_err(at(directory))? {
+    while !try_lock(&file).map_err(with_path(directory))? {
         if Instant::now() > deadline {
-            return Err(at(directory)(io::Error::new(
+            return Err(with_path(directory)(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "locked by another process",
             )));
@@ -51,12 +51,12 @@ pub struct StagingDir {
 impl StagingDir {
     /// Creates a staging directory in `parent`.
     pub fn open(parent: &Path) -> io::Result<Self> {
-        fs::create_dir_all(parent).map_err(at(parent))?;
+        fs::create_dir_all(parent).map_err(with_path(parent))?;
         // Lock the parent directory, so that a sweep cannot delete the new directory as abandoned
         // before it is locked.
         let _parent_lock = lock(parent)?;
         let directory = parent.join(uuid::Uuid::new_v4().to_string());
-        fs::create_dir(&directory).map_err(at(&directory))?;
+        fs::create_dir(&directory).map_err(with_path(&directory))?;
         Ok(Self { _lock: lock(&directory)?, directory })
     }
 
@@ -73,7 +73,7 @@ impl StagingDir {
     /// dropped.
     pub fn discard(&self, path: &Path) -> io::Result<StagedPath> {
         let discarded = self.new_path();
-        ignore_not_found(fs::rename(path, &*discarded)).map_err(at(path))?;
+        ignore_not_found(fs::rename(path, &*discarded)).map_err(with_path(path))?;
         Ok(discarded)
     }
 }

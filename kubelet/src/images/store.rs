@@ -18,7 +18,7 @@ use super::{
     ImageConfig, layer_variant, name,
     pool::{Pool, file_name},
     staging::{self, StagingDir, ignore_not_found},
-    tree::at,
+    tree::with_path,
 };
 use crate::disk;
 
@@ -82,7 +82,7 @@ fn name_matcher(image: &str) -> Option<impl Fn(&ImageRecord) -> bool> {
     let reference = name::parse(image).ok()?;
     let digest =
         reference.digest().map(|digest| format!("{}@{digest}", name::repository(&reference)));
-    let tag = name::tagged(&reference);
+    let tag = name::tagged_name(&reference);
     Some(move |record: &ImageRecord| {
         digest.as_ref().is_some_and(|digest| record.digests.contains(digest))
             || tag.as_ref().is_some_and(|tag| record.tags.contains(tag))
@@ -116,7 +116,7 @@ impl ImageStore {
     /// Opens or creates a store, and removes the leftovers of interrupted pulls and imports.
     pub fn open(root: &Path) -> io::Result<Self> {
         let images = root.join("images");
-        fs::create_dir_all(&images).map_err(at(&images))?;
+        fs::create_dir_all(&images).map_err(with_path(&images))?;
         let private_pool = Arc::new(Pool::open(root)?);
         let store = Self {
             root: root.to_owned(),
@@ -132,11 +132,15 @@ impl ImageStore {
     /// Idempotent, and safe while the store is in use: its existing layers stay where they are
     /// until their images are removed.
     pub fn share_layers(root: &Path, shared: &Path) -> io::Result<()> {
-        fs::create_dir_all(root).map_err(at(root))?;
+        fs::create_dir_all(root).map_err(with_path(root))?;
         // Restrict access to the owner, because layers contain setuid programs.
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(shared).map_err(at(shared))?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(shared)
+            .map_err(with_path(shared))?;
         let file = root.join(SHARING_FILE);
-        let current: Option<SharedPoolMembership> = disk::read(&file).map_err(at(&file))?;
+        let current: Option<SharedPoolMembership> = disk::read(&file).map_err(with_path(&file))?;
         // Derive the member name from the path, so that a recreated store overwrites the deleted
         // store's references.
         let derived = hex::encode(
@@ -147,7 +151,7 @@ impl ImageStore {
         if current.as_ref() == Some(&sharing) {
             Ok(())
         } else {
-            disk::replace(&file, &sharing).map_err(at(&file))
+            disk::replace(&file, &sharing).map_err(with_path(&file))
         }
     }
 
@@ -157,7 +161,7 @@ impl ImageStore {
         let file = self.root.join(SHARING_FILE);
         if self.shared.get().is_none()
             && let Some(SharedPoolMembership { path, member }) =
-                disk::read(&file).map_err(at(&file))?
+                disk::read(&file).map_err(with_path(&file))?
         {
             let pool = Arc::new(Pool::open(&path)?);
             // Unreferenced layers may be incomplete after a power failure.
@@ -176,14 +180,14 @@ impl ImageStore {
     /// to it.
     fn refresh(&self, cache: &mut RecordCache) -> io::Result<()> {
         let directory = self.root.join("images");
-        let mtime = fs::metadata(&directory).map_err(at(&directory))?.modified()?;
+        let mtime = fs::metadata(&directory).map_err(with_path(&directory))?.modified()?;
         if cache.directory_mtime == Some(mtime) {
             return Ok(());
         }
         cache.images.clear();
-        for entry in fs::read_dir(&directory).map_err(at(&directory))? {
-            let file = entry.map_err(at(&directory))?.path();
-            let Some(record) = disk::read::<ImageRecord>(&file).map_err(at(&file))? else {
+        for entry in fs::read_dir(&directory).map_err(with_path(&directory))? {
+            let file = entry.map_err(with_path(&directory))?.path();
+            let Some(record) = disk::read::<ImageRecord>(&file).map_err(with_path(&file))? else {
                 continue;
             };
             cache.images.insert(record.id.clone(), Arc::new(record));
@@ -308,10 +312,10 @@ impl ImageStore {
         let lock = self.lock()?;
         let Some(record) = self.find(image) else { return Ok(()) };
         let file = self.path(&record.id);
-        ignore_not_found(fs::remove_file(&file)).map_err(at(&file))?;
+        ignore_not_found(fs::remove_file(&file)).map_err(with_path(&file))?;
         // Sync the removal before deleting layers, so that a power failure cannot restore a record
         // without its layers.
-        disk::sync_parent(&file).map_err(at(&file))?;
+        disk::sync_parent(&file).map_err(with_path(&file))?;
         drop(lock);
         self.collect_layers()
     }
@@ -361,14 +365,14 @@ impl ImageStore {
         let written = File::create(&*temporary)
             .and_then(|mut file| file.write_all(&bytes).and_then(|()| file.sync_all()));
         let path = self.path(&record.id);
-        written.and_then(|()| fs::rename(&*temporary, &path)).map_err(at(&path))?;
-        disk::sync_parent(&path).map_err(at(&path))
+        written.and_then(|()| fs::rename(&*temporary, &path)).map_err(with_path(&path))?;
+        disk::sync_parent(&path).map_err(with_path(&path))
     }
 }
 
 /// The layers, and for each variant the layer that it was made from.
 fn with_base_layers<'a>(layers: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
-    layers.flat_map(|layer| [layer.clone(), layer_variant::origin(layer).to_owned()]).collect()
+    layers.flat_map(|layer| [layer.clone(), layer_variant::base_layer(layer).to_owned()]).collect()
 }
 
 fn merge(into: &mut Vec<String>, from: &[String]) {

@@ -27,14 +27,12 @@ pub fn opaque_xattr() -> &'static str {
 }
 
 /// Adds `path` to an error's message; for `map_err`.
-#[deprecated(note = "at=>with_path")]
-pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
+pub fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
 /// An error about malformed input.
-#[deprecated(note = "invalid=>invalid_data")]
-pub fn invalid(message: impl Into<String>) -> io::Error {
+pub fn invalid_data(message: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
@@ -74,12 +72,15 @@ pub fn resolve_with(
         resolved.push(name);
         // No longer path can exist, and each step takes time proportional to the length.
         if resolved.as_os_str().len() > nix::libc::PATH_MAX as usize {
-            return Err(invalid("the path is too long"));
+            return Err(invalid_data("the path is too long"));
         }
         let Some(target) = read_link(&resolved) else { continue };
         links += 1;
         if links > LINKS_MAX {
-            return Err(invalid(format!("{}: too many levels of symbolic links", path.display())));
+            return Err(invalid_data(format!(
+                "{}: too many levels of symbolic links",
+                path.display()
+            )));
         }
         resolved.pop();
         if target.is_absolute() {
@@ -105,7 +106,7 @@ pub fn is_whiteout(metadata: &Metadata) -> bool {
 pub fn create_directory(path: &Path) -> io::Result<()> {
     fs::create_dir(path)
         .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o755)))
-        .map_err(at(path))
+        .map_err(with_path(path))
 }
 
 /// A file's metadata.
@@ -142,7 +143,7 @@ impl Attributes {
         // Change the owner first, because `chown` clears the setuid bit and file capabilities.
         let (user, group) = self.owner;
         lchown(path, Some(user), Some(group)).map_err(|error| match error.raw_os_error() {
-            Some(nix::libc::EINVAL) => invalid(format!(
+            Some(nix::libc::EINVAL) => invalid_data(format!(
                 "the owner {user}:{group} is outside the IDs of this user namespace"
             )),
             _ => error,
@@ -180,8 +181,7 @@ pub fn set_modified(path: &Path, time: Timespec) -> io::Result<()> {
 
 /// How [`duplicate`] treats files other than directories.
 #[derive(Clone, Copy, PartialEq, Eq)]
-#[deprecated(note = "Files=>FileStrategy")]
-pub enum Files {
+pub enum FileStrategy {
     /// Copies the files, preserving hard links between them.
     Copy,
     /// Creates hard links to the original files.
@@ -189,33 +189,35 @@ pub enum Files {
 }
 
 /// Recreates the directory `from` at `to`, with all metadata.
-pub fn duplicate(from: &Path, to: &Path, files: Files) -> io::Result<()> {
+pub fn duplicate(from: &Path, to: &Path, files: FileStrategy) -> io::Result<()> {
     let mut copies: HashMap<(u64, u64), PathBuf> = HashMap::new();
     let mut remaining = vec![(from.to_owned(), to.to_owned())];
     let mut directories = Vec::new();
     while let Some((from, to)) = remaining.pop() {
-        let metadata = from.symlink_metadata().map_err(at(&from))?;
+        let metadata = from.symlink_metadata().map_err(with_path(&from))?;
         let inode = (metadata.dev(), metadata.ino());
         if metadata.is_dir() {
-            fs::create_dir(&to).map_err(at(&to))?;
-            for entry in fs::read_dir(&from).map_err(at(&from))? {
-                let entry = entry.map_err(at(&from))?;
+            fs::create_dir(&to).map_err(with_path(&to))?;
+            for entry in fs::read_dir(&from).map_err(with_path(&from))? {
+                let entry = entry.map_err(with_path(&from))?;
                 remaining.push((entry.path(), to.join(entry.file_name())));
             }
-            directories.push((to, Attributes::read(&from, &metadata).map_err(at(&from))?));
-        } else if files == Files::Link {
-            fs::hard_link(&from, &to).map_err(at(&to))?;
+            directories.push((to, Attributes::read(&from, &metadata).map_err(with_path(&from))?));
+        } else if files == FileStrategy::Link {
+            fs::hard_link(&from, &to).map_err(with_path(&to))?;
         } else if let Some(copy) = copies.get(&inode) {
-            fs::hard_link(copy, &to).map_err(at(&to))?;
+            fs::hard_link(copy, &to).map_err(with_path(&to))?;
         } else {
-            copy_file(&from, &to, &metadata).map_err(at(&to))?;
+            copy_file(&from, &to, &metadata).map_err(with_path(&to))?;
             if metadata.nlink() > 1 {
                 copies.insert(inode, to);
             }
         }
     }
     // Apply directory attributes last, because creating an entry changes its directory's mtime.
-    directories.iter().try_for_each(|(path, attributes)| attributes.apply(path).map_err(at(path)))
+    directories
+        .iter()
+        .try_for_each(|(path, attributes)| attributes.apply(path).map_err(with_path(path)))
 }
 
 fn copy_file(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {

@@ -74,8 +74,7 @@ impl Verification {
 
     /// The policy's name.
     #[must_use]
-    #[deprecated(note = "policy=>policy_name")]
-    pub fn policy(&self) -> &'static str {
+    pub fn policy_name(&self) -> &'static str {
         match self {
             Self::Never => "NeverVerify",
             Self::Pulled => "NeverVerifyPreloadedImages",

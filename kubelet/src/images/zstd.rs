@@ -9,22 +9,20 @@ use ruzstd::decoding::{
 };
 
 /// A reader that decompresses all frames of a source.
-#[deprecated(note = "Frames=>MultiFrameDecoder")]
-pub struct Frames<R> {
+pub struct MultiFrameDecoder<R> {
     source: R,
     decoder: FrameDecoder,
     /// Whether the decoder is within a frame.
     is_in_frame: bool,
 }
 
-impl<R: BufRead> Frames<R> {
+impl<R: BufRead> MultiFrameDecoder<R> {
     pub fn new(source: R) -> Self {
         Self { source, decoder: FrameDecoder::new(), is_in_frame: false }
     }
 
     /// Advances to the next non-skippable frame. Returns `false` at the end of the source.
-    #[deprecated(note = "next=>next_frame")]
-    fn next(&mut self) -> io::Result<bool> {
+    fn next_frame(&mut self) -> io::Result<bool> {
         while !self.source.fill_buf()?.is_empty() {
             match self.decoder.reset(&mut self.source) {
                 Ok(()) => return Ok(true),
@@ -44,9 +42,9 @@ impl<R: BufRead> Frames<R> {
     }
 }
 
-impl<R: BufRead> Read for Frames<R> {
+impl<R: BufRead> Read for MultiFrameDecoder<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while !buffer.is_empty() && (self.is_in_frame || self.next()?) {
+        while !buffer.is_empty() && (self.is_in_frame || self.next_frame()?) {
             self.is_in_frame = true;
             while self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
                 let strategy = BlockDecodingStrategy::UptoBlocks(1);
@@ -70,7 +68,7 @@ mod tests {
 
     fn read(source: &[u8]) -> io::Result<Vec<u8>> {
         let mut content = Vec::new();
-        Frames::new(source).read_to_end(&mut content).map(|_| content)
+        MultiFrameDecoder::new(source).read_to_end(&mut content).map(|_| content)
     }
 
     #[test]

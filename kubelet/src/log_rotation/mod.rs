@@ -40,9 +40,9 @@ pub struct Policy {
 
 /// Rotates logs periodically until cancelled.
 pub async fn run(options: Options, cancel: CancellationToken) {
-    let policy = options.configuration.logs;
+    let policy = options.configuration.log_rotation;
     let Some(bytes_max) = policy.bytes_max else { return };
-    let mut interval = tokio::time::interval(options.configuration.logs_period);
+    let mut interval = tokio::time::interval(options.configuration.log_monitor_interval);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {

@@ -15,35 +15,35 @@ impl PodRange {
     /// Parses `address/prefix`. The range must have at least four addresses.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        Cidr::parse(text).filter(|range| range.prefix() > 0 && range.host_bits() >= 2).map(Self)
+        Cidr::parse(text).filter(|range| range.prefix_len() > 0 && range.host_bits() >= 2).map(Self)
     }
 
     /// The next free address after `last`, wrapping around, so that a released address is reused as
     /// late as possible. The network address, the first host address and the last address are never
     /// allocated.
     #[must_use]
-    #[deprecated(note = "next=>next_free")]
-    fn next(&self, is_allocated: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
+    fn next_free(&self, is_allocated: impl Fn(&IpAddr) -> bool, last: &[IpAddr]) -> Option<IpAddr> {
         let size = 1_u128 << self.0.host_bits();
         let usable = 2..size - 1;
-        let start = last.iter().find_map(|last| self.0.place(*last)).map_or(2, |offset| offset + 1);
+        let start =
+            last.iter().find_map(|last| self.0.offset_of(*last)).map_or(2, |offset| offset + 1);
         let in_order = (start..usable.end).chain(usable.start..start.min(usable.end));
         in_order
             .filter(|offset| usable.contains(offset))
-            .filter_map(|offset| self.0.address(offset))
+            .filter_map(|offset| self.0.address_at(offset))
             .find(|address| !is_allocated(address))
     }
 
     /// Address and prefix of the whole range.
     #[must_use]
     pub fn network(&self) -> (IpAddr, u8) {
-        (self.0.network(), self.0.prefix())
+        (self.0.network(), self.0.prefix_len())
     }
 
     /// Whether the address is in the range.
     #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.0.place(address).is_some()
+        self.0.offset_of(address).is_some()
     }
 
     /// Whether the range and `address` have the same IP family.
@@ -55,30 +55,27 @@ impl PodRange {
 
 /// Allocated addresses and the sandboxes that own them.
 #[derive(Debug, Default)]
-#[deprecated(note = "Addresses=>IpAllocator")]
-pub struct Addresses {
+pub struct IpAllocator {
     owners: BTreeMap<IpAddr, String>,
     /// The most recent allocation.
     last: Vec<IpAddr>,
 }
 
-impl Addresses {
+impl IpAllocator {
     /// Allocates one address from each range to a sandbox. Returns `None` if any range is
     /// exhausted.
-    #[deprecated(note = "take=>allocate")]
-    pub fn take(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
+    pub fn allocate(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
         let allocated: Vec<IpAddr> = ranges
             .iter()
-            .map(|range| range.next(|address| self.owners.contains_key(address), &self.last))
+            .map(|range| range.next_free(|address| self.owners.contains_key(address), &self.last))
             .collect::<Option<_>>()?;
-        self.note(&allocated, sandbox);
+        self.mark_allocated(&allocated, sandbox);
         self.last.clone_from(&allocated);
         Some(allocated)
     }
 
     /// Records existing addresses of a sandbox, for example after a kubelet restart.
-    #[deprecated(note = "note=>mark_allocated")]
-    pub fn note(&mut self, addresses: &[IpAddr], sandbox: &str) {
+    pub fn mark_allocated(&mut self, addresses: &[IpAddr], sandbox: &str) {
         self.owners.extend(addresses.iter().map(|address| (*address, sandbox.to_owned())));
     }
 
@@ -102,9 +99,9 @@ mod tests {
     fn allocation_wraps_around_and_never_duplicates_an_address() {
         for (range, first) in [("10.244.1.0/29", "10.244.1."), ("fd00::1:0/125", "fd00::1:")] {
             let range = [PodRange::parse(range).unwrap()];
-            let mut addresses = Addresses::default();
+            let mut addresses = IpAllocator::default();
             let mut allocated = Vec::new();
-            while let Some(address) = addresses.take(&range, &format!("s{}", allocated.len())) {
+            while let Some(address) = addresses.allocate(&range, &format!("s{}", allocated.len())) {
                 allocated.extend(address);
             }
             assert_eq!(
@@ -113,11 +110,11 @@ mod tests {
             );
             let second = allocated[1];
             addresses.release([second].into_iter(), "s1");
-            assert_eq!(addresses.take(&range, "next"), Some(vec![second]));
+            assert_eq!(addresses.allocate(&range, "next"), Some(vec![second]));
             // The previous owner releases the address again when it is removed.
             addresses.release([second].into_iter(), "s1");
             assert_eq!(
-                addresses.take(&range, "third"),
+                addresses.allocate(&range, "third"),
                 None,
                 "the address still belongs to its new owner"
             );
@@ -130,8 +127,8 @@ mod tests {
             ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodRange::parse(range).unwrap());
         for (last, next) in [("10.244.1.9", "10.244.1.10"), ("10.244.1.254", "10.244.1.2")] {
             let last = ["fd00:1::7", last].map(|address| address.parse().unwrap());
-            assert_eq!(first.next(|_| false, &last), Some(next.parse().unwrap()));
-            assert_eq!(second.next(|_| false, &last), Some("fd00:1::8".parse().unwrap()));
+            assert_eq!(first.next_free(|_| false, &last), Some(next.parse().unwrap()));
+            assert_eq!(second.next_free(|_| false, &last), Some("fd00:1::8".parse().unwrap()));
         }
     }
 

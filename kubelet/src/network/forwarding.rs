@@ -7,8 +7,7 @@ use std::{fs, io, net::IpAddr, path::Path};
 pub const SYSCTL_ROOT: &str = "/proc/sys/net";
 
 /// Enables IP forwarding for the families of `addresses`.
-#[deprecated(note = "allow=>enable")]
-pub fn allow(sysctl_root: &Path, addresses: &[IpAddr]) -> io::Result<()> {
+pub fn enable(sysctl_root: &Path, addresses: &[IpAddr]) -> io::Result<()> {
     if addresses.iter().any(IpAddr::is_ipv4) {
         set(&sysctl_root.join("ipv4/ip_forward"), "1")?;
     }
@@ -70,9 +69,9 @@ mod tests {
                 fs::read_to_string(sysctl_root.path().join(file)).unwrap().trim().to_owned()
             })
         };
-        allow(sysctl_root.path(), &["10.0.0.1".parse().unwrap()]).unwrap();
+        enable(sysctl_root.path(), &["10.0.0.1".parse().unwrap()]).unwrap();
         assert_eq!(current(), ["1", "0", "1", "0", "1", "1"]);
-        allow(sysctl_root.path(), &["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()])
+        enable(sysctl_root.path(), &["10.0.0.1".parse().unwrap(), "fd00::1".parse().unwrap()])
             .unwrap();
         assert_eq!(
             current(),

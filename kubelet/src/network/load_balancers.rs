@@ -20,7 +20,7 @@ use rtnetlink::{
 };
 
 use super::{
-    namespace::{index_of, inside, with_netlink},
+    namespace::{get_link_index, run_in_namespace, with_netlink},
     pod::INTERFACE,
 };
 
@@ -77,7 +77,7 @@ impl LoopbackRange {
 
     fn route(self, interface: u32) -> RouteMessageBuilder<Ipv4Addr> {
         let route = RouteMessageBuilder::<Ipv4Addr>::new()
-            .destination_prefix(self.network, self.cidr.prefix());
+            .destination_prefix(self.network, self.cidr.prefix_len());
         route.output_interface(interface).table_id(LOCAL_TABLE)
     }
 
@@ -91,7 +91,7 @@ impl LoopbackRange {
     ) -> Result<()> {
         let sysctl = format!("/proc/sys/net/ipv4/conf/{interface}/route_localnet");
         fs::write(&sysctl, "1").with_context(|| format!("write {sysctl}"))?;
-        let route = self.route(index_of(handle, interface).await?).gateway(gateway).build();
+        let route = self.route(get_link_index(handle, interface).await?).gateway(gateway).build();
         handle
             .route()
             .add(route)
@@ -114,7 +114,7 @@ impl LoopbackRange {
         };
         let gateway = routes.lines().find_map(gateway).context("the pod has no default route")?;
         let namespace = format!("/proc/{pid}/ns/net");
-        inside(namespace.as_ref(), async move |handle| {
+        run_in_namespace(namespace.as_ref(), async move |handle| {
             self.route_from_pod(&handle, INTERFACE, gateway).await
         })
     }
@@ -128,7 +128,7 @@ impl LoopbackRange {
             let install_route = move || {
                 with_netlink(async move |handle| {
                     let route =
-                        self.route(index_of(&handle, "lo").await?).pref_source(node_address);
+                        self.route(get_link_index(&handle, "lo").await?).pref_source(node_address);
                     let route = route.kind(RouteType::Local).scope(RouteScope::Host).build();
                     Ok(handle.route().add(route).replace().execute().await?)
                 })

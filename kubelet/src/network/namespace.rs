@@ -17,15 +17,14 @@ use rtnetlink::{
 
 /// Runs `work` inside the network namespace at `path`, with an async runtime and a netlink
 /// connection that belong to that namespace. Blocks.
-#[deprecated(note = "inside=>run_in_namespace")]
-pub fn inside<T, F>(path: &Path, work: F) -> Result<T>
+pub fn run_in_namespace<T, F>(path: &Path, work: F) -> Result<T>
 where
     T: Send + 'static,
     F: AsyncFnOnce(Handle) -> Result<T> + Send + 'static,
 {
     let namespace =
         File::open(path).with_context(|| format!("open network namespace {}", path.display()))?;
-    on_thread(move || {
+    run_on_thread(move || {
         setns(&namespace, CloneFlags::CLONE_NEWNET).context("enter the network namespace")?;
         with_netlink(work)
     })
@@ -33,8 +32,7 @@ where
 
 /// Runs blocking work on a temporary thread, so that per-thread state such as the namespace does
 /// not leak.
-#[deprecated(note = "on_thread=>run_on_thread")]
-pub fn on_thread<T: Send + 'static>(
+pub fn run_on_thread<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let thread =
@@ -58,22 +56,19 @@ pub fn with_netlink<T, F: AsyncFnOnce(Handle) -> Result<T>>(work: F) -> Result<T
 }
 
 /// Sets an interface up.
-#[deprecated(note = "set_up=>set_link_up")]
-pub async fn set_up(handle: &Handle, name: &str) -> Result<()> {
-    let index = index_of(handle, name).await?;
+pub async fn set_link_up(handle: &Handle, name: &str) -> Result<()> {
+    let index = get_link_index(handle, name).await?;
     let message = LinkUnspec::new_with_index(index).up().build();
     handle.link().set(message).execute().await.with_context(|| format!("set {name} up"))
 }
 
 /// Index of an interface.
-#[deprecated(note = "index_of=>get_link_index")]
-pub async fn index_of(handle: &Handle, name: &str) -> Result<u32> {
-    find(handle, name).await?.with_context(|| format!("no interface {name}"))
+pub async fn get_link_index(handle: &Handle, name: &str) -> Result<u32> {
+    find_link_index(handle, name).await?.with_context(|| format!("no interface {name}"))
 }
 
 /// The index of an interface, if it exists.
-#[deprecated(note = "find=>find_link_index")]
-pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
+pub async fn find_link_index(handle: &Handle, name: &str) -> Result<Option<u32>> {
     use futures::TryStreamExt;
     let mut links = handle.link().get().match_name(name.to_owned()).execute();
     match links.try_next().await {
@@ -88,8 +83,7 @@ pub async fn find(handle: &Handle, name: &str) -> Result<Option<u32>> {
 const ETHERNET_MTU: u32 = 1500;
 
 /// The MTU of the interface that has the first of `addresses`. Defaults to the Ethernet MTU.
-#[deprecated(note = "mtu_of=>get_link_mtu")]
-pub async fn mtu_of(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
+pub async fn get_link_mtu(handle: &Handle, addresses: &[IpAddr]) -> Result<u32> {
     use futures::TryStreamExt;
     let Some(address) = addresses.first() else { return Ok(ETHERNET_MTU) };
     let mut matches = pin!(handle.address().get().set_address_filter(*address).execute());

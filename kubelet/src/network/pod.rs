@@ -13,8 +13,8 @@ use rtnetlink::{LinkUnspec, LinkVeth, RouteMessageBuilder, packet_route::route::
 use super::{
     load_balancers::LoopbackRange,
     namespace::{
-        add_address, find, index_of, inside, mtu_of, on_thread, set_default_route, set_up,
-        with_netlink,
+        add_address, find_link_index, get_link_index, get_link_mtu, run_in_namespace,
+        run_on_thread, set_default_route, set_link_up, with_netlink,
     },
 };
 
@@ -70,14 +70,14 @@ pub fn host_interface(sandbox: &str) -> String {
 /// Connects a pod. Idempotent. Blocks.
 pub fn connect(connection: Connection) -> Result<()> {
     let host = connection.clone();
-    on_thread(move || with_netlink(async move |handle| connect_host(&handle, &host).await))?;
-    inside(&connection.namespace.clone(), async move |handle| {
-        set_up(&handle, "lo").await?;
-        let index = index_of(&handle, INTERFACE).await?;
+    run_on_thread(move || with_netlink(async move |handle| connect_host(&handle, &host).await))?;
+    run_in_namespace(&connection.namespace.clone(), async move |handle| {
+        set_link_up(&handle, "lo").await?;
+        let index = get_link_index(&handle, INTERFACE).await?;
         for address in &connection.addresses {
             add_address(&handle, index, *address, host_prefix_length(*address)).await?;
         }
-        set_up(&handle, INTERFACE).await?;
+        set_link_up(&handle, INTERFACE).await?;
         for gateway in connection.addresses.iter().copied().map(gateway) {
             let route = on_link_route(gateway, index)?.build();
             handle.route().add(route).replace().execute().await.context("route to the gateway")?;
@@ -99,7 +99,7 @@ pub fn connect(connection: Connection) -> Result<()> {
 
 async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Result<()> {
     let name = &connection.host_interface;
-    if let Some(index) = find(handle, name).await? {
+    if let Some(index) = find_link_index(handle, name).await? {
         handle
             .link()
             .del(index)
@@ -115,7 +115,7 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     // Packets larger than the node's MTU are silently lost wherever ICMP is blocked.
     let mtu = match connection.mtu {
         Some(mtu) => mtu,
-        None => mtu_of(handle, &connection.node_addresses).await?,
+        None => get_link_mtu(handle, &connection.node_addresses).await?,
     };
     handle
         .link()
@@ -123,12 +123,12 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
         .execute()
         .await
         .with_context(|| format!("create {name}"))?;
-    let moved = LinkUnspec::new_with_index(index_of(handle, &peer_name).await?)
+    let moved = LinkUnspec::new_with_index(get_link_index(handle, &peer_name).await?)
         .name(INTERFACE.to_owned())
         .mtu(mtu);
     let moved = moved.setns_by_fd(namespace.as_raw_fd()).build();
     handle.link().set(moved).execute().await.context("move the interface into the pod")?;
-    let index = index_of(handle, name).await?;
+    let index = get_link_index(handle, name).await?;
     // Prevent source spoofing, which would bypass NetworkPolicies. Not permitted in some nested
     // containers; IPv6 has no equivalent.
     let _ = fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "1");
@@ -137,7 +137,7 @@ async fn connect_host(handle: &rtnetlink::Handle, connection: &Connection) -> Re
     for gateway in connection.addresses.iter().copied().map(gateway) {
         add_address(handle, index, gateway, host_prefix_length(gateway)).await?;
     }
-    set_up(handle, name).await?;
+    set_link_up(handle, name).await?;
     add_routes(handle, index, &connection.addresses, &connection.node_addresses).await
 }
 
@@ -170,15 +170,15 @@ pub fn restore_routes(
     sandboxes: Vec<(String, Vec<IpAddr>)>,
     node_addresses: Vec<IpAddr>,
 ) -> Result<()> {
-    on_thread(move || {
+    run_on_thread(move || {
         with_netlink(async move |handle| {
             let mut result = Ok(());
             for (sandbox, addresses) in sandboxes {
                 let name = host_interface(&sandbox);
-                let Some(interface) = find(&handle, &name).await? else { continue };
+                let Some(interface) = find_link_index(&handle, &name).await? else { continue };
                 let routed = add_routes(&handle, interface, &addresses, &node_addresses).await;
                 // Ignore the error if the sandbox has stopped and its interface is gone.
-                if routed.is_err() && find(&handle, &name).await?.is_some() {
+                if routed.is_err() && find_link_index(&handle, &name).await?.is_some() {
                     result = result.and(routed);
                 }
             }
@@ -189,8 +189,8 @@ pub fn restore_routes(
 
 /// Removes a pod's interface from the node, and its route with it. Blocks.
 pub fn disconnect(host_interface: String) -> Result<()> {
-    on_thread(move || {
-        with_netlink(async move |handle| match find(&handle, &host_interface).await? {
+    run_on_thread(move || {
+        with_netlink(async move |handle| match find_link_index(&handle, &host_interface).await? {
             Some(index) => match handle.link().del(index).execute().await {
                 // Already deleted along with the pod's namespace.
                 Err(rtnetlink::Error::NetlinkError(error))
@@ -228,7 +228,7 @@ pub(super) mod tests {
     /// PID. Requires root.
     pub fn in_node_namespace(inspect: impl FnOnce(u32) -> Result<()> + Send + 'static) {
         // The network namespace is destroyed when the thread exits.
-        on_thread(|| {
+        run_on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             run("ip link add near type veth peer name far; ip link set near mtu 1400 up; ip \
                  address add 10.0.0.1/24 dev near");

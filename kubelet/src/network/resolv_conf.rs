@@ -57,8 +57,7 @@ impl ResolvConf {
 
     /// The Kubernetes warning messages for entries dropped because of the limits.
     #[must_use]
-    #[deprecated(note = "omissions=>truncation_warnings")]
-    pub fn omissions(&self) -> Vec<String> {
+    pub fn truncation_warnings(&self) -> Vec<String> {
         let (searches, servers) = self.within_limits();
         let mut warnings = Vec::new();
         if deduplicate(&self.servers).count() > servers.len() {
@@ -144,11 +143,11 @@ mod tests {
             "search a b .\nnameserver 1\nnameserver 2\nnameserver 3\noptions ndots:5\n"
         );
         assert!(
-            file.omissions()[0].ends_with("the applied nameserver line is: 1 2 3"),
+            file.truncation_warnings()[0].ends_with("the applied nameserver line is: 1 2 3"),
             "{:?}",
-            file.omissions()
+            file.truncation_warnings()
         );
-        assert_eq!(file.omissions().len(), 1);
+        assert_eq!(file.truncation_warnings().len(), 1);
         file.searches = (0..40).map(|number| format!("{number:0100}")).collect();
         assert_eq!(file.to_string().lines().next().map(str::len), Some("search".len() + 20 * 101));
         file.searches = vec!["a".repeat(254), "b".to_owned()];

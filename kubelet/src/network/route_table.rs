@@ -11,19 +11,17 @@ use std::{
 const TABLE: &str = "/proc/thread-self/net/route";
 
 /// A route's destination: network address and prefix length.
-#[deprecated(note = "Range=>Destination")]
-pub type Range = (IpAddr, u8);
+pub type Destination = (IpAddr, u8);
 
 /// Whether the route to any of the IPv4 ranges in `expected` is missing. Blocks briefly.
-#[deprecated(note = "lacks=>is_any_missing")]
-pub fn lacks(expected: impl IntoIterator<Item = Range>) -> bool {
+pub fn is_any_missing(expected: impl IntoIterator<Item = Destination>) -> bool {
     let Ok(text) = fs::read_to_string(TABLE) else { return false };
     let installed = parse_destinations(&text);
     expected.into_iter().any(|range| range.0.is_ipv4() && !installed.contains(&range))
 }
 
 /// Parses the table. Addresses and masks are hexadecimal numbers in native byte order.
-fn parse_destinations(text: &str) -> BTreeSet<Range> {
+fn parse_destinations(text: &str) -> BTreeSet<Destination> {
     let parse_hex =
         |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::to_ne_bytes);
     let range = |line: &str| {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::runtime::{Network, Traffic};
+use crate::runtime::{NetworkStats, Traffic};
 
 /// Parses `/proc/net/dev` into counters by interface name.
-pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
+pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, NetworkStats> {
     let parse_line = |line: &'a str| {
         let (name, counters) = line.split_once(':')?;
         let counters: Vec<u64> =
@@ -19,13 +19,13 @@ pub fn parse_counters<'a>(text: &'a str) -> BTreeMap<&'a str, Network> {
             }),
             _ => None,
         };
-        Some((name.trim(), Network { received: traffic(0)?, sent: traffic(8)? }))
+        Some((name.trim(), NetworkStats { received: traffic(0)?, sent: traffic(8)? }))
     };
     text.lines().filter_map(parse_line).collect()
 }
 
 /// Like [`parse_counters`], without the loopback and the interfaces of pods.
-pub fn parse_node_counters(text: &str) -> Vec<(&str, Network)> {
+pub fn parse_node_counters(text: &str) -> Vec<(&str, NetworkStats)> {
     parse_counters(text)
         .into_iter()
         .filter(|(name, _)| *name != "lo" && !name.starts_with("veth"))
@@ -43,7 +43,7 @@ mod tests {
         let received = Traffic { bytes: 100, packets: 9, errors: 1, dropped: 3 };
         let sent = Traffic { bytes: 200, packets: 8, errors: 2, dropped: 4 };
         let parsed = parse_counters(text);
-        assert_eq!(parsed.get("eth0"), Some(&Network { received, sent }));
+        assert_eq!(parsed.get("eth0"), Some(&NetworkStats { received, sent }));
         assert_eq!(parsed.into_keys().collect::<Vec<_>>(), ["eth0", "lo"]);
     }
 }

@@ -60,8 +60,7 @@ struct CurrentCondition<'a> {
     event_reason: &'static str,
 }
 
-#[deprecated(note = "time=>format_time")]
-fn time(at: Timestamp) -> String {
+fn format_time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
@@ -105,7 +104,8 @@ impl Conditions {
         for (kind, is_true, event_reason) in current {
             let was_true = self.transitions.get(kind).map(|transition| transition.is_true);
             if was_true != Some(is_true) {
-                self.transitions.insert(kind.to_owned(), Transition { is_true, time: time(now) });
+                self.transitions
+                    .insert(kind.to_owned(), Transition { is_true, time: format_time(now) });
                 // A new node is expected to start as NotReady, so that needs no event.
                 if event_reason != NOT_READY_EVENT || was_true.is_some() {
                     events.push(event_reason);
@@ -196,7 +196,7 @@ impl Conditions {
                 "lastTransitionTime": transition.map(|transition| &transition.time),
             });
             if let Some(now) = now {
-                condition["lastHeartbeatTime"] = json!(time(now));
+                condition["lastHeartbeatTime"] = json!(format_time(now));
             }
             condition
         };
@@ -206,7 +206,7 @@ impl Conditions {
 
 /// `status.declaredFeatures`, which the scheduler and the API server rely on. Sorted.
 const DECLARED_FEATURES: [&str; 3] =
-    [features::RESIZE_WHOLE, features::RESIZE_INIT, features::RESTART_ALL];
+    [features::RESIZE_POD_LEVEL, features::RESIZE_INIT, features::RESTART_ALL];
 
 /// Labels that the kubelet restores if they are changed, because scheduling and image compatibility
 /// depend on them.
@@ -305,8 +305,8 @@ pub fn status(
     let mut allocatable = resource_list(&options.allocatable());
     for (page_size, bytes) in &*huge_pages::NODE_POOLS {
         let quantity = if *bytes > 0 { format!("{}Ki", bytes / 1024) } else { "0".to_owned() };
-        capacity[huge_pages::resource(*page_size)] = json!(quantity);
-        allocatable[huge_pages::resource(*page_size)] = json!(quantity);
+        capacity[huge_pages::resource_name(*page_size)] = json!(quantity);
+        allocatable[huge_pages::resource_name(*page_size)] = json!(quantity);
     }
     for (resource, DeviceCounts { total, healthy }) in &conditions.health.devices {
         capacity[resource] = json!(total.to_string());

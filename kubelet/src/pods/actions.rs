@@ -171,7 +171,7 @@ impl Worker {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.event(pod, EventType::Normal, "SandboxChanged", message);
         }
-        for omission in dns::resolv_conf(&self.options, pod).omissions() {
+        for omission in dns::resolv_conf(&self.options, pod).truncation_warnings() {
             self.event(pod, EventType::Warning, "DNSConfigForming", &omission);
         }
         let handler = match (self.options.admit_ports)(pod).await {

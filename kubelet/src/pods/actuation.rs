@@ -23,10 +23,9 @@ use crate::{eviction::rank::is_critical, runtime::RuntimeError};
 /// A container's swap limit in bytes under `LimitedSwap`, proportional to its requested share of
 /// the node's memory. Zero if its request equals its limit.
 /// <https://kubernetes.io/docs/concepts/cluster-administration/swap-memory-management/>
-#[deprecated(note = "swap=>swap_limit")]
-pub fn swap(pod: &Pod, spec: &ContainerSpec, node_memory: u64, node_swap: u64) -> u64 {
+pub fn swap_limit(pod: &Pod, spec: &ContainerSpec, node_memory: u64, node_swap: u64) -> u64 {
     let amount = |list: Option<&BTreeMap<String, QuantityText>>| {
-        let bytes = list?.get("memory")?.0.parse::<Quantity>().ok()?.whole();
+        let bytes = list?.get("memory")?.0.parse::<Quantity>().ok()?.value();
         u64::try_from(bytes).ok()
     };
     let resources = spec.resources.as_ref();
@@ -45,7 +44,10 @@ impl Worker {
     /// Records a container's actuated resources.
     pub(super) fn record_actuated(&self, pod: &Pod, spec: &ContainerSpec, id: &str) {
         let resources = spec.resources.clone().unwrap_or_default();
-        self.state.lock().actuated.insert(id.to_owned(), resize::effective(pod, &resources));
+        self.state
+            .lock()
+            .actuated
+            .insert(id.to_owned(), resize::effective_resources(pod, &resources));
     }
 
     /// Updates the pod's cgroup to the allocated limits if they differ. The pod's limits cannot be
@@ -183,7 +185,7 @@ mod tests {
                 "containers": [{"name": "a", "resources": resources}],
             });
             let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
-            swap(&pod, &model::containers(&pod)[0], 8 << 30, 4 << 30)
+            swap_limit(&pod, &model::containers(&pod)[0], 8 << 30, 4 << 30)
         };
         let burstable = json!({"requests": {"memory": "2Gi"}});
         assert_eq!(allowed(burstable.clone(), 0), 1 << 30);

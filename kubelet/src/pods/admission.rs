@@ -12,7 +12,7 @@ use super::{
     enums::QosClass,
     model::{self, Termination},
     predicates::tolerations,
-    resize::{self, Amount, NodeResources},
+    resize::{self, NodeResources, ResourceAmounts},
 };
 use crate::{
     eviction::rank::is_critical,
@@ -49,8 +49,7 @@ pub struct AdmittedPods(HashSet<String>);
 impl AdmittedPods {
     /// Records that `pod` has entered admission. Returns the other non-terminated pods in `pods`
     /// that have entered or started.
-    #[deprecated(note = "enter=>begin_admission")]
-    pub fn enter(&mut self, pod: &Pod, mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
+    pub fn begin_admission(&mut self, pod: &Pod, mut pods: Vec<Arc<Pod>>) -> Vec<Arc<Pod>> {
         self.0.retain(|uid| pods.iter().any(|other| model::uid(other) == uid));
         self.0.insert(model::uid(pod).to_owned());
         let is_admitted =
@@ -62,8 +61,7 @@ impl AdmittedPods {
     }
 
     /// Stops counting a rejected pod, even before its status reaches the API.
-    #[deprecated(note = "leave=>record_rejection")]
-    pub fn leave(&mut self, pod: &Pod) {
+    pub fn record_rejection(&mut self, pod: &Pod) {
         self.0.remove(model::uid(pod));
     }
 }
@@ -220,7 +218,7 @@ pub fn check_fit(
         );
         return reject(&format!("{INSUFFICIENT_RESOURCE_PREFIX}pods"), message);
     }
-    let Amount { cpu, memory } = resize::requested(pod);
+    let ResourceAmounts { cpu, memory } = resize::total_requests(pod);
     let resources = [
         ("cpu", cpu, node_resources.used.cpu, node_resources.allocatable.cpu),
         ("memory", memory, node_resources.used.memory, node_resources.allocatable.memory),
@@ -259,8 +257,8 @@ mod tests {
     #[test]
     fn pod_is_rejected_for_wrong_os_or_insufficient_resources() {
         let node_resources = NodeResources {
-            allocatable: Amount { cpu: 1000, memory: 1 << 30 },
-            used: Amount { cpu: 600, memory: 0 },
+            allocatable: ResourceAmounts { cpu: 1000, memory: 1 << 30 },
+            used: ResourceAmounts { cpu: 600, memory: 0 },
             ..NodeResources::default()
         };
         let pod_with = |sysctl: &str, cpu: &str, os_name: &str, host_network: bool| {
@@ -401,7 +399,7 @@ mod tests {
             serde_json::from_value::<Pod>(json!({"spec": spec})).unwrap()
         };
         let node_resources = NodeResources {
-            allocatable: Amount { cpu: 1000, memory: 1 << 30 },
+            allocatable: ResourceAmounts { cpu: 1000, memory: 1 << 30 },
             ..NodeResources::default()
         };
         let others = [Arc::new(pod_with(
@@ -448,10 +446,13 @@ mod tests {
                 .map(|termination| termination.reason)
         };
         let mut admitted = AdmittedPods::default();
-        assert_eq!(reason(&admitted.enter(&a, pods.clone())), None);
-        assert_eq!(reason(&admitted.enter(&b, pods.clone())).as_deref(), Some("OutOfpods"));
-        admitted.leave(&b);
-        let others = admitted.enter(&c, pods);
+        assert_eq!(reason(&admitted.begin_admission(&a, pods.clone())), None);
+        assert_eq!(
+            reason(&admitted.begin_admission(&b, pods.clone())).as_deref(),
+            Some("OutOfpods")
+        );
+        admitted.record_rejection(&b);
+        let others = admitted.begin_admission(&c, pods);
         assert_eq!(others.iter().map(|other| model::uid(other)).collect::<Vec<_>>(), ["runs", "a"]);
     }
 }

@@ -13,7 +13,7 @@ use super::{
     enums::{Phase, WaitingReason},
     model::{self, Observed, StartFailure, Termination},
     predicates,
-    resize::{self, Allocation, Amount, NodeResources, PendingReason},
+    resize::{self, Allocation, NodeResources, PendingReason, ResourceAmounts},
     worker::{Desired, Worker},
 };
 use crate::{
@@ -24,7 +24,7 @@ use crate::{
 impl Worker {
     /// Runs admission once. A pod that has already run on this node is always admitted.
     pub(super) async fn admit(&self, pod: &Pod, desired: &mut watch::Receiver<Desired>) {
-        let others = self.pods.enter(pod);
+        let others = self.pods.begin_admission(pod);
         let observed = self.observe(model::uid(pod)).await;
         let has_run = model::start_time(pod).is_some() || !observed.sandboxes.is_empty();
         if has_run || model::is_deleted(pod) || model::phase(pod) != Phase::Pending {
@@ -66,8 +66,8 @@ impl Worker {
 
     /// Marks a pod as rejected and records the event.
     pub(super) fn reject(&self, pod: &Pod, rejection: Termination) {
-        self.pods.leave(pod);
-        metrics::rejected(&rejection.reason);
+        self.pods.record_rejection(pod);
+        metrics::count_admission_rejection(&rejection.reason);
         self.event(pod, EventType::Warning, &rejection.reason, &rejection.message);
         let message = format!("Pod was rejected: {}", rejection.message);
         self.state.lock().termination = Some(Termination { message, ..rejection });
@@ -82,8 +82,7 @@ impl Worker {
     }
 
     /// The node's other non-terminated pods.
-    #[deprecated(note = "others=>other_active_pods")]
-    fn others(&self, pod: &Pod) -> Vec<Arc<Pod>> {
+    fn other_active_pods(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         let active =
             |other: &Arc<Pod>| model::uid(other) != model::uid(pod) && !model::is_terminal(other);
         self.pods.list().into_iter().filter(active).collect()
@@ -92,25 +91,31 @@ impl Worker {
     fn node_resources(&self, others: &[Arc<Pod>]) -> NodeResources {
         let capacity = self.options.allocatable();
         let to_i64 = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-        let add = |sum: Amount, pod: &Arc<Pod>| {
-            let requests = resize::requested(pod);
-            Amount {
+        let add = |sum: ResourceAmounts, pod: &Arc<Pod>| {
+            let requests = resize::total_requests(pod);
+            ResourceAmounts {
                 cpu: sum.cpu.saturating_add(requests.cpu),
                 memory: sum.memory.saturating_add(requests.memory),
             }
         };
-        let allocatable =
-            Amount { cpu: to_i64(capacity.cpu_millis), memory: to_i64(capacity.memory_bytes) };
+        let allocatable = ResourceAmounts {
+            cpu: to_i64(capacity.cpu_millis),
+            memory: to_i64(capacity.memory_bytes),
+        };
         NodeResources {
             allocatable,
-            used: others.iter().fold(Amount::default(), add),
+            used: others.iter().fold(ResourceAmounts::default(), add),
             has_exclusive_cpus: false,
         }
     }
 
     /// Watches the objects that the pod references.
     pub(super) fn watch_references(&self, pod: &Pod) {
-        self.objects.follow(model::uid(pod), &volumes::objects::references(pod), &self.subscriber);
+        self.objects.subscribe(
+            model::uid(pod),
+            &volumes::objects::references(pod),
+            &self.subscriber,
+        );
     }
 
     /// Clears failures caused by missing dependencies, so that they are retried immediately.
@@ -128,8 +133,8 @@ impl Worker {
     /// resources, which its containers run with.
     pub(super) fn allocate(&self, pod: &Pod, observed: &Observed) -> Pod {
         let node_resources = || NodeResources {
-            has_exclusive_cpus: self.resource_managers.cpu_manager.has(model::uid(pod)),
-            ..self.node_resources(&self.others(pod))
+            has_exclusive_cpus: self.resource_managers.cpu_manager.has_assignment(model::uid(pod)),
+            ..self.node_resources(&self.other_active_pods(pod))
         };
         let before = self.state.lock().allocation.clone();
         let next = before.try_allocate(pod, node_resources);
@@ -168,9 +173,10 @@ impl Worker {
                 // status.
                 let resources = Allocation::from_status(pod).containers.remove(&container.name);
                 let actuated = resources.or_else(|| spec.resources.clone()).unwrap_or_default();
-                state
-                    .actuated
-                    .insert(container.id.clone(), resize::effective(&allocated_pod, &actuated));
+                state.actuated.insert(
+                    container.id.clone(),
+                    resize::effective_resources(&allocated_pod, &actuated),
+                );
                 state.pod_cgroup_limits.get_or_insert_with(|| {
                     config::pod_resources(&Allocation::from_status(pod).apply(pod))
                 });

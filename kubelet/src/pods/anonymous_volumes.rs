@@ -86,7 +86,7 @@ impl Worker {
         let is_service =
             model::containers(pod).first().is_some_and(|first| first.name == spec.name);
         let Some(image) = image.filter(|_| is_service) else { return Ok(None) };
-        let Some(request) = Request::of(pod) else { return Ok(None) };
+        let Some(request) = Request::from_annotation(pod) else { return Ok(None) };
         let failed = |error: anyhow::Error| {
             self.container_event(
                 pod,
@@ -145,7 +145,7 @@ impl Worker {
         image: &str,
         storage: &Path,
     ) -> Result<usize> {
-        let claim = anonymous_volumes::storage(pod)
+        let claim = anonymous_volumes::storage_volume(pod)
             .and_then(|volume| volume.persistent_volume_claim.as_ref());
         let (slot, predecessors) = match claim {
             Some(claim) => {
@@ -191,7 +191,7 @@ impl Worker {
         let claim = format!("{}/{claim}", model::namespace(pod));
         loop {
             let lock = SLOT_LOCK.lock().await;
-            let mut slots = slots::recorded(&self.options.root.join("pods"), &claim)?;
+            let mut slots = slots::list_recorded(&self.options.root.join("pods"), &claim)?;
             slots.extend(predecessors.iter().cloned().enumerate());
             let mut holders = Vec::new();
             for (slot, uid) in slots {

@@ -57,7 +57,7 @@ impl Worker {
         storage: &StorageIds,
     ) -> Result<(), LaunchError> {
         let has_run = |name: &str| self.state.lock().next_attempts.contains_key(name);
-        let claims = claim_users::required(pod, &spec.name, has_run, storage);
+        let claims = claim_users::required_claims(pod, &spec.name, has_run, storage);
         if claims.is_empty() {
             return Ok(());
         }

@@ -88,8 +88,7 @@ pub fn label(pod: &Pod, spec: &ContainerSpec, storage: &StorageIds) -> Option<St
 ///
 /// A restart needs none. Its container ran while the other pod was active, so the two share the
 /// claim on purpose.
-#[deprecated(note = "required=>required_claims")]
-pub fn required(
+pub fn required_claims(
     pod: &Pod,
     starting: &str,
     has_run: impl Fn(&str) -> bool,
@@ -203,7 +202,7 @@ mod tests {
         container.labels.extend(value.map(|value| (LABEL.to_owned(), value)));
         let owners = owner.map(|owner| (model::uid(old), owner)).into_iter().collect();
         let new = pod("n", "new", "data");
-        let claims = required(&new, "main", |_| false, &storage("disk"));
+        let claims = required_claims(&new, "main", |_| false, &storage("disk"));
         !conflicts(&new, &claims, &owners, &sandboxes, &[container]).is_empty()
     }
 
@@ -240,7 +239,7 @@ mod tests {
     fn only_first_starts_in_a_pod_that_can_write_require_the_claim() {
         let requires = |manifest: &Value, starting: &str, have_run: &[&str]| {
             let pod: Pod = serde_json::from_value(manifest.clone()).unwrap();
-            !required(&pod, starting, |name| have_run.contains(&name), &StorageIds::new())
+            !required_claims(&pod, starting, |name| have_run.contains(&name), &StorageIds::new())
                 .is_empty()
         };
         let writer = manifest("n", "new", "data");

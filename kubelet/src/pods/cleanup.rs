@@ -66,8 +66,7 @@ impl Worker {
     }
 
     /// Removes the pod's resources and directories from the node, then deletes it from the API.
-    #[deprecated(note = "finish=>clean_up")]
-    pub(super) async fn finish(&self, desired: &Desired) {
+    pub(super) async fn clean_up(&self, desired: &Desired) {
         let pod = &desired.pod;
         self.resource_managers.release(pod).await;
         self.release_volumes(pod).await;

@@ -23,11 +23,10 @@ use super::{
 };
 use crate::{
     Options, anonymous_volumes,
-    cgroups::huge_pages::{PREFIX, Pages},
+    cgroups::huge_pages::{HugePages, PREFIX},
     network::host_ports::HostPort,
     runtime::{
-        ContainerConfig, Device, Mount, Processes, RETAINED_LAYER, Resources, SandboxConfig,
-        Seccomp,
+        ContainerConfig, Device, Mount, PidMode, RETAINED_LAYER, Resources, SandboxConfig, Seccomp,
     },
 };
 
@@ -90,7 +89,7 @@ pub fn sandbox(
         labels: pod.metadata.labels.clone().unwrap_or_default(),
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
         privileged: has_privileged_container(pod),
-        host_pid: pid_namespace_mode(pod) == Processes::Node,
+        host_pid: pid_namespace_mode(pod) == PidMode::Node,
         hostname: dns::kernel_hostname(options, pod)?,
         host_network: model::host_network(pod),
         resolv_conf: dns::resolv_conf(options, pod).to_string(),
@@ -102,7 +101,7 @@ pub fn sandbox(
             ..pod_resources(pod)
         },
         host_ipc: pod.spec.as_ref().and_then(|spec| spec.host_ipc).unwrap_or(false),
-        share_processes: pid_namespace_mode(pod) == Processes::Pod,
+        share_processes: pid_namespace_mode(pod) == PidMode::Pod,
         has_user_namespace: pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)),
         host_ports: host_ports(pod),
         runtime_handler,
@@ -136,15 +135,15 @@ fn host_ports(pod: &Pod) -> Vec<HostPort> {
 }
 
 /// Derived from `hostPID` and `shareProcessNamespace`.
-pub fn pid_namespace_mode(pod: &Pod) -> Processes {
+pub fn pid_namespace_mode(pod: &Pod) -> PidMode {
     let spec = pod.spec.as_ref();
     if spec.and_then(|spec| spec.host_pid).unwrap_or(false) {
-        return Processes::Node;
+        return PidMode::Node;
     }
     if spec.and_then(|spec| spec.share_process_namespace).unwrap_or(false) {
-        Processes::Pod
+        PidMode::Pod
     } else {
-        Processes::Own
+        Processes::Container
     }
 }
 
@@ -177,16 +176,15 @@ pub fn pod_resources(pod: &Pod) -> Resources {
         cpu_shares: Some(shares(requests.get("cpu").copied())),
         cpu_quota: limits.get("cpu").filter(|_| limited("cpu")).map(|limit| quota(*limit)),
         cpu_period: limits.get("cpu").filter(|_| limited("cpu")).map(|_| CPU_PERIOD),
-        memory_limit: limits.get("memory").filter(|_| limited("memory")).map(|limit| limit.whole()),
-        pages: pages(limits.iter().map(|(name, limit)| (name, *limit))),
+        memory_limit: limits.get("memory").filter(|_| limited("memory")).map(|limit| limit.value()),
+        huge_pages: huge_page_limits(limits.iter().map(|(name, limit)| (name, *limit))),
         ..Resources::default()
     }
 }
 
 /// Extracts the huge page limits, keyed by page size in bytes.
-#[deprecated(note = "pages=>huge_page_limits")]
-fn pages<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> Pages {
-    let bytes = |amount: Quantity| u64::try_from(amount.whole()).ok();
+fn huge_page_limits<'a>(limits: impl Iterator<Item = (&'a String, Quantity)>) -> HugePages {
+    let bytes = |amount: Quantity| u64::try_from(amount.value()).ok();
     let to_entry = |(name, limit): (&String, Quantity)| {
         Some((bytes(name.strip_prefix(PREFIX)?.parse().ok()?)?, bytes(limit)?))
     };
@@ -223,13 +221,13 @@ pub fn resources(
         cpu_shares: Some(shares(amount(&container_resources.requests, "cpu").or(cpu_limit))),
         cpu_quota: cpu_limit.map(quota),
         cpu_period: cpu_limit.map(|_| CPU_PERIOD),
-        memory_limit: limit("memory").map(|limit| limit.whole()),
+        memory_limit: limit("memory").map(|limit| limit.value()),
         oom_score_adj: Some(oom_score(
             class,
             effective_memory_request(pod, container_resources),
             memory_capacity,
         )),
-        pages: pages(
+        huge_pages: huge_page_limits(
             limit_lists
                 .flat_map(|list| list.iter().flatten())
                 .filter_map(|(name, limit)| Some((name, limit.0.parse().ok()?))),
@@ -261,13 +259,14 @@ fn effective_memory_request(
         return container_request;
     };
     let spec = resource_fields(pod);
-    let containers_total = kontiki_api::kinds::pod::resources::of_containers(&spec, "requests")
-        .get("memory")
-        .map_or(0, |total| total.whole());
+    let containers_total =
+        kontiki_api::kinds::pod::resources::aggregate_containers(&spec, "requests")
+            .get("memory")
+            .map_or(0, |total| total.value());
     let containers = model::containers(pod).len() + model::init_containers(pod).len();
     let share =
-        (pod_request.whole() - containers_total) / i64::try_from(containers.max(1)).unwrap_or(1);
-    Some(Quantity::from_whole(container_request.map_or(0, Quantity::whole) + share))
+        (pod_request.value() - containers_total) / i64::try_from(containers.max(1)).unwrap_or(1);
+    Some(Quantity::from_integer(container_request.map_or(0, Quantity::value) + share))
 }
 
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/node-pressure-eviction/#node-out-of-memory-behavior>
@@ -277,7 +276,7 @@ fn oom_score(class: QosClass, request: Option<Quantity>, memory_capacity: u64) -
         QosClass::BestEffort => 1000,
         QosClass::Burstable => {
             let request =
-                request.and_then(|request| u64::try_from(request.whole()).ok()).unwrap_or(0);
+                request.and_then(|request| u64::try_from(request.value()).ok()).unwrap_or(0);
             let per_mille = 1000 * u128::from(request) / u128::from(memory_capacity.max(1));
             1000 - i32::try_from(per_mille).unwrap_or(1000).clamp(1, 998)
         }
@@ -298,7 +297,7 @@ pub struct ContainerInputs {
     /// The node's memory, in bytes.
     pub memory_capacity: u64,
     /// The PID namespace mode.
-    pub processes: Processes,
+    pub processes: PidMode,
     pub seccomp: Seccomp,
 }
 
@@ -425,7 +424,7 @@ pub fn container(pod: &Pod, spec: &ContainerSpec, inputs: ContainerInputs) -> Co
         tty: spec.tty.unwrap_or(false),
         stdin: spec.stdin.unwrap_or(false),
         stdin_once: spec.stdin_once.unwrap_or(false),
-        processes: inputs.processes,
+        pid_mode: inputs.processes,
         unmasked_proc: security.proc_mount.as_deref() == Some("Unmasked"),
         merge_image_groups: pod_security.supplemental_groups_policy.as_deref() != Some("Strict"),
         seccomp: inputs.seccomp,
@@ -541,15 +540,15 @@ mod tests {
         let limits = json!({"cpu": "1", "hugepages-2Mi": "8Mi", "hugepages-1Gi": "1Gi"});
         let requesting = pod(json!({"limits": limits}));
         let requirements = model::containers(&requesting)[0].resources.as_ref();
-        let expected = Pages::from([(2 << 20, 8 << 20), (1 << 30, 1 << 30)]);
+        let expected = HugePages::from([(2 << 20, 8 << 20), (1 << 30, 1 << 30)]);
         assert_eq!(
             (
-                &resources(&requesting, requirements, 1 << 30).pages,
-                &pod_resources(&requesting).pages
+                &resources(&requesting, requirements, 1 << 30).huge_pages,
+                &pod_resources(&requesting).huge_pages
             ),
             (&expected, &expected)
         );
-        assert!(pod_resources(&pod(json!({}))).pages.is_empty());
+        assert!(pod_resources(&pod(json!({}))).huge_pages.is_empty());
     }
 
     #[test]

@@ -11,8 +11,7 @@ use super::{enums::ContainerType, model};
 
 /// Identifies a counter by its metric name and labels.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[deprecated(note = "Key=>CounterKey")]
-pub struct Key {
+pub struct CounterKey {
     /// Name of the metric without its prefix.
     pub metric: &'static str,
     /// Type of container; empty for pods.
@@ -23,7 +22,7 @@ pub struct Key {
 
 /// The start and termination counters. Each is created on its first increment.
 pub struct StartCounters {
-    counts: Mutex<BTreeMap<Key, u64>>,
+    counts: Mutex<BTreeMap<CounterKey, u64>>,
     kubelet_started_at: Timestamp,
 }
 
@@ -35,7 +34,7 @@ impl Default for StartCounters {
 
 impl StartCounters {
     fn add(&self, metric: &'static str, kind: &'static str) {
-        *self.counts.lock().entry(Key { metric, kind, exit_code: None }).or_default() += 1;
+        *self.counts.lock().entry(CounterKey { metric, kind, exit_code: None }).or_default() += 1;
     }
 
     /// Counts an attempt to create a pod's sandbox.
@@ -66,7 +65,7 @@ impl StartCounters {
     /// the kubelet's start.
     pub fn count_termination(&self, pod: &Pod, name: &str, exit_code: i32, finished_at: i64) {
         if !self.precedes_kubelet_start(finished_at) {
-            let key = Key {
+            let key = CounterKey {
                 metric: "terminated_containers_total",
                 kind: kind(pod, name),
                 exit_code: Some(exit_code),
@@ -81,7 +80,7 @@ impl StartCounters {
     }
 
     /// A snapshot of all counters.
-    pub fn list(&self) -> Vec<(Key, u64)> {
+    pub fn list(&self) -> Vec<(CounterKey, u64)> {
         self.counts.lock().iter().map(|(key, count)| (*key, *count)).collect()
     }
 }
@@ -132,8 +131,11 @@ mod tests {
         );
         counters.count_termination(&pod, "c", 139, i64::MAX);
         counters.count_termination(&pod, "c", 139, 1);
-        let key =
-            Key { metric: "terminated_containers_total", kind: "container", exit_code: Some(139) };
+        let key = CounterKey {
+            metric: "terminated_containers_total",
+            kind: "container",
+            exit_code: Some(139),
+        };
         assert!(
             counters.list().contains(&(key, 1)),
             "terminations before the kubelet started are not counted"

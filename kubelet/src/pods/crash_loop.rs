@@ -29,7 +29,7 @@ fn ran_long_enough_to_reset(container: &Container) -> bool {
 
 /// Whether the container's image or resources have changed, which resets the backoff.
 fn is_changed(pod: &Pod, spec: &ContainerSpec, newest: &Container, state: &WorkerState) -> bool {
-    let desired = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
+    let desired = resize::effective_resources(pod, &spec.resources.clone().unwrap_or_default());
     is_outdated(spec, newest)
         || state
             .actuated
@@ -45,7 +45,7 @@ pub fn restart_delay(
     observed: &Observed,
     state: &WorkerState,
 ) -> Duration {
-    let max = state.restart_wait_max.unwrap_or(backoff::DEFAULT.max);
+    let max = state.restart_backoff_max.unwrap_or(backoff::DEFAULT.max);
     let restarts = state.restarts.get(&spec.name).copied().unwrap_or(0);
     let delay = Exponential { max, ..backoff::DEFAULT }.delay_after(restarts);
     // For a kubelet-initiated restart, skip the backoff if that much time has already passed since
@@ -142,7 +142,7 @@ mod tests {
         let run = ended("a", 5, SECOND, 2 * SECOND);
         let observed = Observed { containers: vec![run.clone()], ..Observed::default() };
         let resources = model::containers(&before)[0].resources.clone().unwrap();
-        state.actuated.insert(run.id.clone(), resize::effective(&before, &resources));
+        state.actuated.insert(run.id.clone(), resize::effective_resources(&before, &resources));
         let delay = |pod: &Pod, state: &WorkerState| {
             restart_delay(pod, &model::containers(pod)[0], &run, &observed, state).as_secs()
         };

@@ -117,8 +117,7 @@ fn is_printable(character: char) -> bool {
 
 /// A request or limit in units of the divisor, rounded up. A missing limit defaults to the value in
 /// `defaults`.
-#[deprecated(note = "amount=>resource_value")]
-pub fn amount(
+pub fn resource_value(
     container: &ContainerSpec,
     resource: &str,
     divisor: Option<&str>,
@@ -166,7 +165,7 @@ mod tests {
         });
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
         let value = |resource: &str, divisor: &str, defaults: &DefaultLimits| {
-            amount(&model::containers(&pod)[0], resource, Some(divisor), defaults).unwrap()
+            resource_value(&model::containers(&pod)[0], resource, Some(divisor), defaults).unwrap()
         };
         let node = DefaultLimits::from(node);
         assert_eq!(value("limits.cpu", "1", &node), "2");

@@ -18,8 +18,7 @@ pub fn read(volume: &Path, path: &str) -> Option<String> {
 }
 
 /// Looks up `key` in `NAME='value'` lines. Values may span lines, and `#` starts a comment.
-#[deprecated(note = "value=>look_up")]
-pub fn value(text: &str, key: &str) -> Result<Option<String>> {
+pub fn look_up(text: &str, key: &str) -> Result<Option<String>> {
     let mut rest = text;
     while !rest.is_empty() {
         let entry = rest.trim_start_matches([' ', '\t']);
@@ -78,13 +77,13 @@ mod tests {
             ("D", Some("")),
             ("E", None),
         ] {
-            assert_eq!(value(text, key).unwrap().as_deref(), expected, "{key}");
+            assert_eq!(look_up(text, key).unwrap().as_deref(), expected, "{key}");
         }
         for (text, line) in
             [("A", 1), ("\nA ='x'", 2), ("A='1'\nB=2", 2), ("A='x", 1), ("A='x\n' y", 1)]
         {
             assert!(
-                value(text, "Z").unwrap_err().to_string().contains(&format!("at line {line}:")),
+                look_up(text, "Z").unwrap_err().to_string().contains(&format!("at line {line}:")),
                 "{text}"
             );
         }

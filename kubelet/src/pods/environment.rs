@@ -236,7 +236,7 @@ fn resolve_value_from(
         let other = resource.container_name.as_deref().and_then(|name| model::container(pod, name));
         let container = other.as_deref().unwrap_or(spec);
         let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
-        return downward::amount(
+        return downward::resource_value(
             container,
             &resource.resource,
             divisor,
@@ -247,7 +247,7 @@ fn resolve_value_from(
     if let Some(file) = &source.file_key_ref {
         let text = sources.files.get(&(file.volume_name.clone(), file.path.clone()));
         let value = text
-            .map(|text| env_file::value(text, &file.key))
+            .map(|text| env_file::look_up(text, &file.key))
             .transpose()?
             .flatten()
             .filter(|value| !value.is_empty());

@@ -17,8 +17,7 @@ use crate::{
 const HOOK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The waiting message for a container whose hook failed.
-#[deprecated(note = "failure=>failure_message")]
-pub(super) fn failure(
+pub(super) fn failure_message(
     pod: &Pod,
     spec: &ContainerSpec,
     handler: &LifecycleHandler,
@@ -43,8 +42,7 @@ pub(super) fn failure(
 
 impl Worker {
     /// Runs a hook in a running container.
-    #[deprecated(note = "hook=>run_hook")]
-    pub(super) async fn hook(
+    pub(super) async fn run_hook(
         &self,
         spec: &ContainerSpec,
         id: &str,

@@ -35,10 +35,10 @@ use crate::{
     cgroups::swap_space,
     log_rotation,
     runtime::{
-        ContainerConfig, ContainerState, Device, ImageVolume, Mount, Processes, Resources,
+        ContainerConfig, ContainerState, Device, ImageVolume, Mount, PidMode, Resources,
         RuntimeError,
     },
-    volumes::{self, Access, Prepared, StorageIds, VolumePaths},
+    volumes::{self, PreparedVolumes, StorageIds, VolumeContext, VolumePaths},
 };
 
 /// The pod-level state that a container needs in order to start.
@@ -106,12 +106,12 @@ impl Worker {
             tracing::debug!(pod = model::describe(pod), %error, "cannot update the pod's limits");
         }
         let id = self.create(pod, spec, sandbox, config).await?;
-        if !self.launch(pod, spec, &id).await {
+        if !self.start_created(pod, spec, &id).await {
             return Ok(());
         }
         self.resource_managers
             .cpu_manager
-            .settle(&id, model::uid(pod), &spec.name, cpus.as_deref())
+            .reconcile_container(&id, model::uid(pod), &spec.name, cpus.as_deref())
             .await;
         self.record_actuated(pod, spec, &id);
         self.container_event(pod, spec, EventType::Normal, "Started", "Container started");
@@ -130,7 +130,7 @@ impl Worker {
     ) -> Result<Dependencies, LaunchError> {
         if !model::host_network(pod)
             && !addresses.is_empty()
-            && !(self.options.isolate)(pod, &addresses).await
+            && !(self.options.wait_for_network_policies)(pod, &addresses).await
         {
             let message =
                 "network is not ready: the node has not applied the pod's network policies yet";
@@ -141,9 +141,9 @@ impl Worker {
             });
         }
         let mut sources = self.sources(pod, spec, addresses.clone()).await?;
-        let directory = volumes::folder(&self.options.root, pod);
-        let access = self.access(false);
-        let Prepared { mut directories, storage, errors } =
+        let directory = volumes::volumes_dir(&self.options.root, pod);
+        let access = self.volume_access(false);
+        let PreparedVolumes { mut directories, storage, errors } =
             volumes::prepare(&access, pod, &directory, &sources).await;
         errors
             .iter()
@@ -152,7 +152,7 @@ impl Worker {
             if self.resource_managers.csi.take_attach_limit_exceeded(model::uid(pod)) {
                 self.reject(
                     pod,
-                    admission::attach_limit_rejection(&volumes::missing(pod, &directories)),
+                    admission::attach_limit_rejection(&volumes::missing_volumes(pod, &directories)),
                 );
             }
             return Err(LaunchError::new(WaitingReason::ContainerCreating, message));
@@ -164,7 +164,7 @@ impl Worker {
         }
         self.pods.set_claim_directories(
             model::uid(pod),
-            volumes::claim_directories(pod, &directories, &self.resource_managers.csi),
+            volumes::claim_mounts(pod, &directories, &self.resource_managers.csi),
         );
         let image_volumes = self.image_volumes(pod, &directory, &mut directories).await?;
         Ok(Dependencies { addresses, sources, directories, storage, image_volumes })
@@ -179,7 +179,7 @@ impl Worker {
         dependencies: Dependencies,
         image: Option<String>,
         attempt: u32,
-        processes: Processes,
+        processes: PidMode,
     ) -> anyhow::Result<ContainerConfig> {
         let Dependencies { addresses, sources, directories, storage, image_volumes } = dependencies;
         let status = match &image {
@@ -236,13 +236,13 @@ impl Worker {
     /// Adds the resource settings that come from the node: cpuset, NUMA nodes, OOM kill mode and
     /// swap.
     fn add_limits(&self, pod: &Pod, spec: &ContainerSpec, resources: &mut Resources) {
-        resources.cpus = self.resource_managers.cpu_manager.of(model::uid(pod), &spec.name);
+        resources.cpus = self.resource_managers.cpu_manager.cpuset(model::uid(pod), &spec.name);
         resources.memory_nodes =
-            self.resource_managers.memory_manager.of(model::uid(pod), &spec.name);
-        resources.single_process_oom_kill = self.options.configuration.kills_singly;
+            self.resource_managers.memory_manager.cpuset_mems(model::uid(pod), &spec.name);
+        resources.single_process_oom_kill = self.options.configuration.single_process_oom_kill;
         if self.options.configuration.limited_swap {
             resources.swap_limit =
-                actuation::swap(pod, spec, self.options.capacity.memory_bytes, swap_space());
+                actuation::swap_limit(pod, spec, self.options.capacity.memory_bytes, swap_space());
         }
     }
 
@@ -284,8 +284,7 @@ impl Worker {
 
     /// Starts a created container. On failure it remains as terminated with `StartError`, and the
     /// restart policy applies.
-    #[deprecated(note = "launch=>start_created")]
-    async fn launch(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
+    async fn start_created(&self, pod: &Pod, spec: &ContainerSpec, id: &str) -> bool {
         let runtime = Arc::clone(&self.options.runtime);
         let starting = id.to_owned();
         let started = self
@@ -388,7 +387,7 @@ impl Worker {
             return;
         };
         let Some(address) = self.address(pod, observed) else { return };
-        if let Err(error) = self.hook(spec, id, address, handler, None).await {
+        if let Err(error) = self.run_hook(spec, id, address, handler, None).await {
             let error = format!("{error:#}");
             tracing::debug!(pod = model::describe(pod), error, "the postStart hook failed");
             self.container_event(
@@ -401,7 +400,7 @@ impl Worker {
             self.state
                 .lock()
                 .failed_hooks
-                .insert(id.to_owned(), hooks::failure(pod, spec, handler, &error));
+                .insert(id.to_owned(), hooks::failure_message(pod, spec, handler, &error));
             let stop = Stop {
                 id: id.to_owned(),
                 container: spec.name.clone(),
@@ -480,9 +479,8 @@ impl Worker {
         Ok(sources)
     }
 
-    #[deprecated(note = "access=>volume_access")]
-    pub(super) fn access(&self, is_refresh: bool) -> Access<'_> {
-        Access {
+    pub(super) fn volume_access(&self, is_refresh: bool) -> VolumeContext<'_> {
+        VolumeContext {
             client: &self.options.client,
             tokens: &self.tokens,
             objects: &self.objects,
@@ -495,13 +493,13 @@ impl Worker {
     pub(super) async fn refresh_volumes(&self, pod: &Pod) {
         let observed = self.observe(model::uid(pod)).await;
         let sources = self.local_sources(self.addresses(pod, &observed));
-        let access = self.access(true);
-        let directory = volumes::folder(&self.options.root, pod);
-        let Prepared { directories, errors, .. } =
+        let access = self.volume_access(true);
+        let directory = volumes::volumes_dir(&self.options.root, pod);
+        let PreparedVolumes { directories, errors, .. } =
             volumes::prepare(&access, pod, &directory, &sources).await;
         self.pods.set_claim_directories(
             model::uid(pod),
-            volumes::claim_directories(pod, &directories, &self.resource_managers.csi),
+            volumes::claim_mounts(pod, &directories, &self.resource_managers.csi),
         );
         errors
             .iter()
@@ -518,7 +516,7 @@ fn error_message(error: RuntimeError) -> String {
 }
 
 /// A container's PID namespace mode. An ephemeral container joins its target's namespace.
-fn pid_namespace_mode(pod: &Pod, name: &str, observed: &Observed) -> Processes {
+fn pid_namespace_mode(pod: &Pod, name: &str, observed: &Observed) -> PidMode {
     let pod_mode = config::pid_namespace_mode(pod);
     let ephemeral =
         model::ephemeral_containers(pod).iter().find(|container| container.name == name);
@@ -529,7 +527,7 @@ fn pid_namespace_mode(pod: &Pod, name: &str, observed: &Observed) -> Processes {
         .and_then(|target| observed.newest(target))
         .filter(|target| target.state == ContainerState::Running);
     match target {
-        Some(target) if pod_mode == Processes::Own => Processes::Of(target.id.clone()),
+        Some(target) if pod_mode == Processes::Container => Processes::Target(target.id.clone()),
         _ => pod_mode,
     }
 }

@@ -22,7 +22,7 @@ const SUFFIX: &str = ".log";
 
 /// The directory of the links, next to the pod log directory.
 pub fn directory_path(pod_logs: &Path) -> PathBuf {
-    crate::server::log_folder(pod_logs).join("containers")
+    crate::server::log_directory(pod_logs).join("containers")
 }
 
 fn link(directory: &Path, pod: &Pod, container: &str, id: &str) -> PathBuf {

@@ -37,7 +37,7 @@ use crate::{
     node::watcher::NodeWatcher,
     runtime::{RuntimeService, Sandbox},
     static_pods::{self, SEEN_ANNOTATION, annotation},
-    volumes::{self, Tokens, objects::Objects},
+    volumes::{self, TokenCache, objects::ObjectCache},
 };
 
 /// The termination grace period for orphaned containers.
@@ -57,8 +57,8 @@ pub struct Manager {
     /// Notified on pod changes, to update the QoS cgroups.
     qos_changed: Arc<Notify>,
     recorder: Recorder,
-    tokens: Arc<Tokens>,
-    objects: Arc<Objects>,
+    tokens: Arc<TokenCache>,
+    objects: Arc<ObjectCache>,
     health: NodeHealth,
     node_watcher: NodeWatcher,
     resource_managers: ResourceManagers,
@@ -66,8 +66,7 @@ pub struct Manager {
     handle: Handle,
 }
 
-#[deprecated(note = "Running=>WorkerHandle")]
-struct Running {
+struct WorkerHandle {
     desired: watch::Sender<Desired>,
     wake: Arc<Notify>,
     task: tokio::task::JoinHandle<()>,
@@ -75,7 +74,7 @@ struct Running {
     is_cleaned_up: Arc<AtomicBool>,
 }
 
-impl Running {
+impl WorkerHandle {
     /// Whether cleanup is complete for a deleted pod that a finalizer keeps in the API.
     fn has_cleaned_up(&self, pod: &Arc<Pod>) -> bool {
         model::is_deleted(pod)
@@ -122,7 +121,7 @@ impl Manager {
             move |_| notify(),
             cancel.clone(),
         );
-        let directory = options.configuration.static_pods.clone();
+        let directory = options.configuration.static_pod_path.clone();
         let statics = static_pods::start(
             directory,
             options.node_name.clone(),
@@ -133,7 +132,7 @@ impl Manager {
         let all_services = ReflectorOptions::default();
         let services =
             Reflector::start(options.client.clone(), SERVICES, all_services, |_| {}, cancel);
-        let objects = Arc::new(Objects::new(options.client.clone()));
+        let objects = Arc::new(ObjectCache::new(options.client.clone()));
         let handle = Handle::new(pods.clone(), Arc::clone(&changed));
         Self {
             options,
@@ -164,7 +163,7 @@ impl Manager {
 
     /// Runs until cancelled.
     pub async fn run(self, cancel: CancellationToken) {
-        let mut workers: HashMap<String, Running> = HashMap::new();
+        let mut workers: HashMap<String, WorkerHandle> = HashMap::new();
         let mut events = self.options.runtime.events();
         let synced = async || tokio::join!(self.pods.synced(), self.services.synced());
         if cancel
@@ -198,7 +197,7 @@ impl Manager {
                     self.recorder.clone(),
                 );
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(qos_sync));
-                self.health.has_pods.send_replace(true);
+                self.health.pods_synced.send_replace(true);
             }
             self.sync_workers(&mut workers, orphan_removal.is_some(), &cancel);
             tokio::select! {
@@ -210,11 +209,11 @@ impl Manager {
                     Err(broadcast::error::RecvError::Closed) => return,
                 },
                 () = self.resource_managers.devices.changed() => {
-                    let has_allocation = |uid: &&String| self.resource_managers.devices.has(uid);
+                    let has_allocation = |uid: &&String| self.resource_managers.devices.has_allocation(uid);
                     workers.keys().filter(has_allocation).for_each(|uid| workers[uid].wake.notify_one());
                 }
                 () = self.resource_managers.claims.changed() => {
-                    let has_allocation = |uid: &&String| self.resource_managers.claims.has(uid);
+                    let has_allocation = |uid: &&String| self.resource_managers.claims.has_prepared(uid);
                     workers.keys().filter(has_allocation).for_each(|uid| workers[uid].wake.notify_one());
                 }
                 _ = orphan_check.tick() => if orphan_removal.as_ref().is_some_and(|task| task.is_finished()) {
@@ -245,7 +244,7 @@ impl Manager {
     /// static pods run.
     fn sync_workers(
         &self,
-        workers: &mut HashMap<String, Running>,
+        workers: &mut HashMap<String, WorkerHandle>,
         is_synced: bool,
         cancel: &CancellationToken,
     ) {
@@ -294,7 +293,7 @@ impl Manager {
         pod: Arc<Pod>,
         termination: Option<Termination>,
         cancel: &CancellationToken,
-    ) -> Running {
+    ) -> WorkerHandle {
         let (desired, receiver) = watch::channel(Desired { pod, removed: false, termination });
         let wake = Arc::new(Notify::new());
         let shared = Shared {
@@ -312,7 +311,7 @@ impl Manager {
         let worker = Worker::new(shared, self.recorder.clone(), Arc::clone(&wake));
         let is_cleaned_up = Arc::clone(&worker.is_cleaned_up);
         let task = tokio::spawn(Arc::new(worker).run(receiver, cancel.clone()));
-        Running { desired, wake, task, is_cleaned_up }
+        WorkerHandle { desired, wake, task, is_cleaned_up }
     }
 }
 
@@ -349,10 +348,10 @@ async fn release_orphaned_resources(
     known_pods: Vec<Arc<Pod>>,
 ) {
     let is_known = |uid: &str| known_pods.iter().any(|pod| model::uid(pod) == uid);
-    resource_managers.devices.keep(is_known);
-    resource_managers.claims.keep(is_known).await;
-    resource_managers.memory_manager.keep(is_known);
-    resource_managers.cpu_manager.keep(is_known).await;
+    resource_managers.devices.retain_pods(is_known);
+    resource_managers.claims.retain_pods(is_known).await;
+    resource_managers.memory_manager.retain_pods(is_known);
+    resource_managers.cpu_manager.retain_pods(is_known).await;
     let is_orphan =
         |directory: &std::fs::DirEntry| !directory.file_name().to_str().is_some_and(is_known);
     let cleanups = directories.into_iter().filter(is_orphan).map(|directory| {
@@ -443,7 +442,7 @@ mod tests {
         let desired =
             watch::channel(Desired { pod: Arc::clone(&pod), removed: false, termination: None }).0;
         let is_cleaned_up = Arc::new(AtomicBool::new(false));
-        let worker = Running {
+        let worker = WorkerHandle {
             desired,
             wake: Arc::default(),
             task: tokio::spawn(async {}),

@@ -152,8 +152,7 @@ pub struct WorkerState {
     /// Restarts since the last long run, by container.
     pub restarts: BTreeMap<String, u32>,
     /// The maximum restart backoff, if configured.
-    #[deprecated(note = "restart_wait_max=>restart_backoff_max")]
-    pub restart_wait_max: Option<Duration>,
+    pub restart_backoff_max: Option<Duration>,
     /// Each container's next attempt number, initialized from the API and updated from the runtime,
     /// so that restart counts survive the loss of containers in a power-off.
     pub next_attempts: BTreeMap<String, u32>,

@@ -16,7 +16,9 @@ use super::{
     enums::WaitingReason,
     model::{self, Observed, Waiting, WorkerState, is_sidecar},
     resize,
-    restart::{Round, may_restart, restarts, restarts_after_probe_failure, triggers_restart_all},
+    restart::{
+        Round, may_restart, restarts_after_probe_failure, should_restart, triggers_restart_all,
+    },
 };
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
 
@@ -69,8 +71,7 @@ pub struct Plan {
     /// Executed in order. Stops may run concurrently.
     pub actions: Vec<Action>,
     /// When the next backoff or deadline expires.
-    #[deprecated(note = "wake=>next_sync_at")]
-    pub wake: Option<Timestamp>,
+    pub next_sync_at: Option<Timestamp>,
     /// The waiting reason and message, by container name.
     pub waiting: BTreeMap<String, Waiting>,
     /// Nothing of the pod is left on the node.
@@ -81,7 +82,7 @@ pub struct Plan {
 
 impl Plan {
     fn wake_at(&mut self, at: Timestamp) {
-        self.wake = Some(self.wake.map_or(at, |wake| wake.min(at)));
+        self.next_sync_at = Some(self.next_sync_at.map_or(at, |wake| wake.min(at)));
     }
 }
 
@@ -130,12 +131,16 @@ pub fn is_finished(pod: &Pod, observed: &Observed, state: &WorkerState, now: Tim
     };
     let is_complete = |container: &ContainerSpec| {
         let newest = newest(container);
-        newest.is_some_and(|newest| has_exited(newest) && !restarts(pod, container, newest, state))
+        newest.is_some_and(|newest| {
+            has_exited(newest) && !should_restart(pod, container, newest, state)
+        })
     };
     let init_failed = model::init_containers(pod).iter().any(|container| {
         let newest = newest(container);
         let failed = |newest: &Container| {
-            has_exited(newest) && newest.exit_code != 0 && !restarts(pod, container, newest, state)
+            has_exited(newest)
+                && newest.exit_code != 0
+                && !should_restart(pod, container, newest, state)
         };
         !is_sidecar(container) && newest.is_some_and(failed)
     });
@@ -435,7 +440,9 @@ fn keep_running(
             }
         }
         Some(newest)
-            if has_exited(newest) && !is_sidecar(spec) && !restarts(pod, spec, newest, state) => {}
+            if has_exited(newest)
+                && !is_sidecar(spec)
+                && !should_restart(pod, spec, newest, state) => {}
         _ => plan_start(pod, spec, sandbox, observed, state, now, plan),
     }
 }
@@ -458,7 +465,7 @@ fn plan_resize(
     state: &WorkerState,
     plan: &mut Plan,
 ) {
-    let desired = resize::effective(pod, &spec.resources.clone().unwrap_or_default());
+    let desired = resize::effective_resources(pod, &spec.resources.clone().unwrap_or_default());
     let Some(actuated) = state
         .actuated
         .get(&newest.id)

@@ -107,17 +107,15 @@ impl Pods {
 
     /// Records that a pod has entered admission. Returns the other pods that count against the
     /// node's capacity.
-    #[deprecated(note = "enter=>begin_admission")]
-    pub(super) fn enter(&self, pod: &Pod) -> Vec<Arc<Pod>> {
+    pub(super) fn begin_admission(&self, pod: &Pod) -> Vec<Arc<Pod>> {
         // List under the lock, because an older list could miss pods that have entered since.
         let mut admitted = self.admitted.lock();
-        admitted.enter(pod, self.list())
+        admitted.begin_admission(pod, self.list())
     }
 
     /// Records that a pod was rejected.
-    #[deprecated(note = "leave=>record_rejection")]
-    pub(super) fn leave(&self, pod: &Pod) {
-        self.admitted.lock().leave(pod);
+    pub(super) fn record_rejection(&self, pod: &Pod) {
+        self.admitted.lock().record_rejection(pod);
     }
 
     /// Records the mount directories of a pod's PVCs.
@@ -132,8 +130,7 @@ impl Pods {
     }
 
     /// The mount directories of a pod's PVCs.
-    #[deprecated(note = "claims_of=>claim_mounts")]
-    pub fn claims_of(&self, uid: &str) -> Vec<ClaimMount> {
+    pub fn claim_mounts(&self, uid: &str) -> Vec<ClaimMount> {
         self.claims.lock().get(uid).cloned().unwrap_or_default()
     }
 

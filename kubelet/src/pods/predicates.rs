@@ -16,7 +16,8 @@ use crate::node::watcher::Node;
 /// Returns a rejection if the node does not match the pod's selector or affinity, or has an
 /// untolerated `NoExecute` taint.
 pub fn check_node_match(pod: &Pod, node: &Node) -> Option<Termination> {
-    let is_selected = required(pod).matches(&node.metadata.name, &node.metadata.labels);
+    let is_selected =
+        required_node_affinity(pod).matches(&node.metadata.name, &node.metadata.labels);
     let (predicate, cause) = if !is_selected {
         ("NodeAffinity", "node(s) didn't match Pod's node affinity/selector")
     } else if !model::is_static(pod)
@@ -36,12 +37,11 @@ pub fn check_node_match(pod: &Pod, node: &Node) -> Option<Termination> {
 }
 
 /// The pod's node selector and required node affinity.
-#[deprecated(note = "required=>required_node_affinity")]
-fn required(pod: &Pod) -> RequiredNodeAffinity {
+fn required_node_affinity(pod: &Pod) -> RequiredNodeAffinity {
     let has_constraints = |spec: &&PodSpec| spec.node_selector.is_some() || spec.affinity.is_some();
     let spec =
         pod.spec.as_ref().filter(has_constraints).and_then(|spec| serde_json::to_value(spec).ok());
-    RequiredNodeAffinity::of(&spec.unwrap_or_default())
+    RequiredNodeAffinity::from_pod_spec(&spec.unwrap_or_default())
 }
 
 pub fn tolerations(pod: &Pod) -> Vec<Toleration> {

@@ -33,7 +33,7 @@ struct Shortfall([i64; 3]);
 
 /// The resources freed by preempting a pod.
 fn freed_by(pod: &Pod) -> [i64; 3] {
-    let resize::Amount { cpu, memory } = resize::requested(pod);
+    let resize::ResourceAmounts { cpu, memory } = resize::total_requests(pod);
     [cpu, memory, 1]
 }
 
@@ -60,8 +60,7 @@ impl Shortfall {
         })
     }
 
-    #[deprecated(note = "is_none=>is_zero")]
-    fn is_none(self) -> bool {
+    fn is_zero(self) -> bool {
         self.0 == [0; 3]
     }
 
@@ -88,7 +87,7 @@ impl Shortfall {
 /// covers the most, then the smallest.
 fn select_greedily(mut pods: Vec<Arc<Pod>>, mut shortfall: Shortfall) -> Vec<Arc<Pod>> {
     let mut selected = Vec::new();
-    while !shortfall.is_none() {
+    while !shortfall.is_zero() {
         let size = |pod: &Pod| {
             let [cpu, memory, _] = freed_by(pod);
             (memory, cpu)
@@ -129,7 +128,7 @@ fn select_victims(
     let burstable = candidates_in(QosClass::Burstable);
     let guaranteed = candidates_in(QosClass::Guaranteed);
     let missing = shortfall.without(best_effort.iter().chain(&burstable).chain(&guaranteed));
-    if !missing.is_none() {
+    if !missing.is_zero() {
         return Err(missing);
     }
     let guaranteed =
@@ -260,7 +259,7 @@ mod tests {
 
     #[test]
     fn shortfall_counts_only_requested_resources() {
-        let amount = |cpu, memory| resize::Amount { cpu, memory };
+        let amount = |cpu, memory| resize::ResourceAmounts { cpu, memory };
         let node_resources = NodeResources {
             allocatable: amount(1000, 100),
             used: amount(900, 200),

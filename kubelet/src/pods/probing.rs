@@ -32,7 +32,7 @@ pub(super) struct Prober {
 impl Drop for Prober {
     fn drop(&mut self) {
         self.cancel.cancel();
-        metrics::forget_probes(&self.labels);
+        metrics::remove_probe_metrics(&self.labels);
     }
 }
 
@@ -152,7 +152,7 @@ impl Worker {
         Arc::new(move |kind, new_event| match new_event {
             ProbeEvent::Attempt { is_success, duration } => {
                 let result = if is_success { "successful" } else { "failed" };
-                metrics::probed(
+                metrics::record_probe(
                     &ProbeLabels { probe_type: kind.title(), result, ..labels.clone() },
                     duration,
                 );

@@ -25,7 +25,7 @@ use crate::{
     images::{
         access::Credential,
         matches_pattern, name,
-        providers::{self, Account},
+        providers::{self, ServiceAccountMetadata},
     },
     metrics,
     runtime::{RegistryAuth, RuntimeError, SandboxConfig},
@@ -149,7 +149,7 @@ impl Worker {
                     .ok()
                     .flatten()
                     .map_or(0, |image| image.size);
-                metrics::image_pulled(size_bytes, duration);
+                metrics::record_image_pull(size_bytes, duration);
                 let elapsed = format_duration(duration);
                 let message = format!(
                     "Successfully pulled image \"{image}\" in {elapsed} ({elapsed} including \
@@ -189,7 +189,7 @@ impl Worker {
         let is_by_id =
             id.trim_start_matches("sha256:").starts_with(image.trim_start_matches("sha256:"));
         let name = if is_by_id { "" } else { name };
-        if self.images.is_for_all(name, id) {
+        if self.images.is_public(name, id) {
             return true;
         }
         let pod_credentials: Vec<_> = self
@@ -198,7 +198,7 @@ impl Worker {
             .into_iter()
             .map(|(_, credential)| credential)
             .collect();
-        self.images.allow(name, id, &pod_credentials)
+        self.images.allows(name, id, &pod_credentials)
     }
 
     /// Pulls with each of the pod's credentials, then with the node's.
@@ -243,7 +243,7 @@ impl Worker {
         for auth in self
             .options
             .image_credentials
-            .credentials(name, service_account_name(pod).is_some())
+            .node_credentials(name, service_account_name(pod).is_some())
             .await
         {
             if let Ok(id) =
@@ -259,10 +259,10 @@ impl Worker {
     async fn prune_image_access_records(&self) {
         // Read the records first, so that an image pulled in between is not mistaken for a removed
         // one.
-        let recorded_ids = self.images.private();
+        let recorded_ids = self.images.recorded_ids();
         let Ok(images) = self.options.images.list_images().await else { return };
         if let Err(error) =
-            self.images.forget(&recorded_ids, |id| images.iter().any(|image| image.id == id))
+            self.images.prune(&recorded_ids, |id| images.iter().any(|image| image.id == id))
         {
             tracing::debug!(%error, "cannot prune the access records of removed images yet");
         }
@@ -302,11 +302,11 @@ impl Worker {
         if let (Some(service_account_name), Ok(reference)) =
             (service_account_name(pod), name::parse(image))
         {
-            let owner = Owner { worker: self, pod, account: service_account_name };
+            let owner = PodServiceAccount { worker: self, pod, name: service_account_name };
             let provided = self
                 .options
                 .image_credentials
-                .credentials_of(&name::repository(&reference), &owner)
+                .service_account_credentials(&name::repository(&reference), &owner)
                 .await;
             credentials.extend(
                 provided
@@ -324,33 +324,32 @@ fn service_account_name(pod: &Pod) -> Option<&str> {
 }
 
 /// Gives credential providers access to a pod's ServiceAccount.
-#[deprecated(note = "Owner=>PodServiceAccount")]
-struct Owner<'a> {
+struct PodServiceAccount<'a> {
     worker: &'a Worker,
     pod: &'a Pod,
-    #[deprecated(note = "account=>name")]
-    account: &'a str,
+    name: &'a str,
 }
 
 #[async_trait]
-impl providers::Owner for Owner<'_> {
-    async fn service_account(&self) -> anyhow::Result<Account> {
+impl providers::ServiceAccountSource for PodServiceAccount<'_> {
+    async fn service_account(&self) -> anyhow::Result<ServiceAccountMetadata> {
         let namespace = model::namespace(self.pod);
         let service_account: ServiceAccount = self
             .worker
             .options
             .client
-            .get(SERVICE_ACCOUNTS, namespace, self.account)
+            .get(SERVICE_ACCOUNTS, namespace, self.name)
             .await
             .map_err(|error| anyhow!("{error}"))?;
         let uid = service_account.metadata.uid.unwrap_or_default();
         let annotations = service_account.metadata.annotations.unwrap_or_default();
-        Ok(Account { name: format!("{namespace}/{}", self.account), uid, annotations })
+        Ok(ServiceAccountMetadata { name: format!("{namespace}/{}", self.name), uid, annotations })
     }
 
     async fn token(&self, audience: &str) -> anyhow::Result<String> {
         let token =
-            crate::volumes::token(&self.worker.access(false), self.pod, audience, None).await;
+            crate::volumes::token(&self.worker.volume_access(false), self.pod, audience, None)
+                .await;
         token.map(|token| token.text)
     }
 }

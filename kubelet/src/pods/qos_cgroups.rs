@@ -32,7 +32,7 @@ fn resources<'a>(
 ) -> [Resources; 3] {
     let burstable = pods.filter(|pod| config::qos_class(pod) == QosClass::Burstable);
     let burstable_millis =
-        burstable.map(|pod| resize::requested(pod).cpu).fold(0, i64::saturating_add);
+        burstable.map(|pod| resize::total_requests(pod).cpu).fold(0, i64::saturating_add);
     let with_shares = |millis| Resources {
         cpu_shares: Some(config::milli_cpu_to_shares(millis)),
         ..Resources::default()

@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn status_patch_preserves_other_writers_conditions() {
-        let type_ = kontiki_api::registry::of(&PODS).unwrap().type_().unwrap();
+        let type_ = kontiki_api::registry::find_by_key(&PODS).unwrap().type_().unwrap();
         let condition = |kind: &str, status: &str| json!({"type": kind, "status": status});
         let conditions = [
             ("PodScheduled", "True"),

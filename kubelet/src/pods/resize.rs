@@ -13,7 +13,7 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity as QuantityText,
 };
 use kontiki_api::{
-    kinds::pod::resources::{self, Amounts},
+    kinds::pod::resources::{self, ResourceQuantities},
     quantity::Quantity,
 };
 
@@ -61,8 +61,7 @@ impl PendingReason {
 
 /// An amount of CPU and memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Amount=>ResourceAmounts")]
-pub struct Amount {
+pub struct ResourceAmounts {
     /// Millicores.
     pub cpu: i64,
     /// Bytes.
@@ -72,9 +71,9 @@ pub struct Amount {
 /// The node's resources, for checking whether a pod fits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeResources {
-    pub allocatable: Amount,
+    pub allocatable: ResourceAmounts,
     /// The total requests of the other pods.
-    pub used: Amount,
+    pub used: ResourceAmounts,
     /// Whether the pod has exclusive CPUs, whose number cannot change.
     pub has_exclusive_cpus: bool,
 }
@@ -99,12 +98,11 @@ pub fn resource_fields(pod: &Pod) -> Value {
 }
 
 /// The pod's total CPU and memory requests.
-#[deprecated(note = "requested=>total_requests")]
-pub fn requested(pod: &Pod) -> Amount {
+pub fn total_requests(pod: &Pod) -> ResourceAmounts {
     let spec = resource_fields(pod);
     let requests = resources::pod_requests(&spec);
     let amount = |name: &str| requests.get(name).copied().unwrap_or_default();
-    Amount { cpu: amount("cpu").milli(), memory: amount("memory").whole() }
+    ResourceAmounts { cpu: amount("cpu").milli(), memory: amount("memory").value() }
 }
 
 /// A summary of the containers' resources, for resize events.
@@ -185,8 +183,8 @@ impl Allocation {
             return Self { containers: desired, pending: None };
         }
         let node_resources = node_resources();
-        let requests = requested(pod);
-        let before = requested(&self.apply(pod));
+        let requests = total_requests(pod);
+        let before = total_requests(&self.apply(pod));
         let list = [
             (
                 "cpu",
@@ -286,7 +284,7 @@ fn pod_level_from_status(pod: &Pod, reported: &ResourceRequirements) -> Resource
 /// containers.
 pub fn status_resources(pod: &Pod) -> ResourceRequirements {
     let spec = resource_fields(pod);
-    let text = |amounts: Amounts| {
+    let text = |amounts: ResourceQuantities| {
         amounts.into_iter().map(|(name, amount)| {
             let text = if is_binary(pod, &name) { amount.to_binary() } else { amount.to_string() };
             (name, QuantityText(text))
@@ -322,8 +320,7 @@ pub fn is_limited(pod: &Pod, name: &str) -> bool {
 }
 
 /// The resources for a container's cgroup. A missing limit defaults to the pod-level limit.
-#[deprecated(note = "effective=>effective_resources")]
-pub fn effective(pod: &Pod, declared: &ResourceRequirements) -> ResourceRequirements {
+pub fn effective_resources(pod: &Pod, declared: &ResourceRequirements) -> ResourceRequirements {
     let mut limits = declared.limits.clone().unwrap_or_default();
     for (name, limit) in pod_level(pod).limits.unwrap_or_default() {
         if matches!(name.as_str(), "cpu" | "memory") {
@@ -401,8 +398,8 @@ mod tests {
 
     fn node_resources(capacity: i64, used: i64) -> NodeResources {
         NodeResources {
-            allocatable: Amount { cpu: capacity, memory: i64::MAX },
-            used: Amount { cpu: used, memory: 0 },
+            allocatable: ResourceAmounts { cpu: capacity, memory: i64::MAX },
+            used: ResourceAmounts { cpu: used, memory: 0 },
             has_exclusive_cpus: false,
         }
     }
@@ -435,7 +432,7 @@ mod tests {
         let decreased =
             first.try_allocate(&pod("100m", "NotRequired"), || node_resources(1000, 5000));
         assert_eq!(decreased.pending, None, "a decrease always fits");
-        assert_eq!(requested(&decreased.apply(&pod("9", "NotRequired"))).cpu, 100);
+        assert_eq!(total_requests(&decreased.apply(&pod("9", "NotRequired"))).cpu, 100);
     }
 
     #[test]
@@ -455,7 +452,7 @@ mod tests {
             ],
         }))
         .unwrap();
-        assert_eq!(requested(&Allocation::from_status(&running).apply(&running)).cpu, 1000);
+        assert_eq!(total_requests(&Allocation::from_status(&running).apply(&running)).cpu, 1000);
     }
 
     #[test]
@@ -473,9 +470,9 @@ mod tests {
             Some(PendingReason::Infeasible)
         );
         let mut allocated = pending_for.apply(&with("1500m"));
-        assert_eq!(requested(&allocated).cpu, 500);
+        assert_eq!(total_requests(&allocated).cpu, 500);
         let declared = container_resources(&model::containers(&allocated)[0]);
-        let actuated = effective(&allocated, &declared);
+        let actuated = effective_resources(&allocated, &declared);
         assert_eq!(
             amount(&actuated.limits, "cpu").map(Quantity::milli),
             Some(500),
@@ -486,7 +483,7 @@ mod tests {
             serde_json::from_value(json!({"resources": status_resources(&allocated)})).unwrap();
         allocated.spec.as_mut().unwrap().resources = with("800m").spec.unwrap().resources;
         assert_eq!(
-            requested(&Allocation::from_status(&allocated).apply(&allocated)).cpu,
+            total_requests(&Allocation::from_status(&allocated).apply(&allocated)).cpu,
             500,
             "the allocation is restored from the status"
         );

@@ -13,7 +13,7 @@ use crate::{
     dynamic_resources::Claims,
     runtime::{Device, Mount},
     topology_manager::{
-        AdmissionError, Hints, Nodes, Policy, TopologyManager, memory::MemoryManager,
+        AdmissionError, Hints, NumaMask, Policy, TopologyManager, memory::MemoryManager,
     },
 };
 
@@ -55,15 +55,15 @@ impl ResourceManagers {
             self.devices.release(model::uid(pod));
             self.memory_manager.release(model::uid(pod));
             self.cpu_manager.release(model::uid(pod)).await;
-        } else if self.cpu_manager.has(model::uid(pod)) {
-            self.cpu_manager.changed().await;
+        } else if self.cpu_manager.has_assignment(model::uid(pod)) {
+            self.cpu_manager.checkpoint_and_reconcile().await;
         }
         result
     }
 
     async fn allocate_containers(&self, pod: &Pod) -> Result<(), AdmissionError> {
         let containers = || model::init_containers(pod).iter().chain(model::containers(pod));
-        let is_pod_scope = self.topology_manager.rules.is_pod_scope;
+        let is_pod_scope = self.topology_manager.config.is_pod_scope;
         let pod_affinity = if is_pod_scope {
             self.merge_hints(pod, &containers().collect::<Vec<_>>())?
         } else {
@@ -84,12 +84,12 @@ impl ResourceManagers {
         &self,
         pod: &Pod,
         containers: &[&ContainerSpec],
-    ) -> Result<Option<Nodes>, AdmissionError> {
-        if self.topology_manager.rules.policy == Policy::None {
+    ) -> Result<Option<NumaMask>, AdmissionError> {
+        if self.topology_manager.config.policy == Policy::None {
             return Ok(None);
         }
-        let cpu_count = self.cpu_manager.wanted(pod, containers.iter().copied());
-        let memory = self.memory_manager.wanted(pod, containers.iter().copied());
+        let cpu_count = self.cpu_manager.requested_cpus(pod, containers.iter().copied());
+        let memory = self.memory_manager.requested_memory(pod, containers.iter().copied());
         let mut all_hints: Vec<Hints> = self.devices.topology_hints(pod, containers);
         all_hints.extend((cpu_count > 0).then(|| self.cpu_manager.hints(cpu_count)));
         all_hints.extend((!memory.is_empty()).then(|| self.memory_manager.hints(&memory)));
@@ -104,20 +104,20 @@ impl ResourceManagers {
     ) -> anyhow::Result<ContainerEdits> {
         let mut edits = ContainerEdits::default();
         // Box these large futures to keep each pod's worker small.
-        let responses = Box::pin(self.devices.start(pod, spec)).await?;
+        let responses = Box::pin(self.devices.prepare_container(pod, spec)).await?;
         responses.into_iter().for_each(|response| edits.add(response));
         Box::pin(self.claims.prepare(pod)).await?;
-        edits.cdi_devices.extend(self.claims.needs(pod, spec)?);
+        edits.cdi_devices.extend(self.claims.cdi_devices(pod, spec)?);
         Ok(edits)
     }
 
     /// Whether a pod holds resources that must be released.
     pub fn has_allocations(&self, pod: &Pod) -> bool {
         let uid = model::uid(pod);
-        self.devices.has(uid)
-            || self.claims.has(uid)
-            || self.cpu_manager.has(uid)
-            || self.memory_manager.has(uid)
+        self.devices.has_allocation(uid)
+            || self.claims.has_prepared(uid)
+            || self.cpu_manager.has_assignment(uid)
+            || self.memory_manager.has_assignment(uid)
     }
 
     /// Releases the resources of a pod whose containers have terminated.

@@ -53,8 +53,7 @@ pub fn restarts_after_probe_failure(pod: &Pod, spec: &ContainerSpec) -> bool {
 
 /// Whether an exited container restarts. Checks, in order: whether it was stopped for a restart,
 /// its restart rules, its restart policy, and the pod's policy.
-#[deprecated(note = "restarts=>should_restart")]
-pub fn restarts(
+pub fn should_restart(
     pod: &Pod,
     spec: &ContainerSpec,
     container: &Container,
@@ -84,17 +83,16 @@ pub fn may_restart(pod: &Pod) -> bool {
         .chain(model::containers(pod));
     model::restart_policy(pod) != RestartPolicy::Never
         || non_sidecars.any(has_restarting_policy)
-        || all(pod).any(|spec| spec.restart_policy_rules.is_some())
+        || all_containers(pod).any(|spec| spec.restart_policy_rules.is_some())
 }
 
-#[deprecated(note = "all=>all_containers")]
-fn all(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
+fn all_containers(pod: &Pod) -> impl Iterator<Item = &ContainerSpec> {
     model::init_containers(pod).iter().chain(model::containers(pod))
 }
 
 /// Whether the pod has a `RestartAllContainers` rule.
 pub fn has_restart_all_rule(pod: &Pod) -> bool {
-    all(pod)
+    all_containers(pod)
         .flat_map(|spec| spec.restart_policy_rules.iter().flatten())
         .any(|rule| RuleAction::parse(&rule.action) == RuleAction::RestartAllContainers)
 }
@@ -109,7 +107,7 @@ fn restart_all_exits<'a>(
     pod: &'a Pod,
     observed: &'a Observed,
 ) -> impl Iterator<Item = &'a Container> {
-    all(pod).flat_map(|spec| {
+    all_containers(pod).flat_map(|spec| {
         let instances =
             observed.containers.iter().filter(move |container| container.name == spec.name);
         instances.filter(move |container| triggers_restart_all(spec, container))
@@ -188,7 +186,7 @@ impl Round {
     /// Whether any container of the previous round has yet to restart.
     pub fn is_restarting(self, pod: &Pod, observed: &Observed) -> bool {
         self.started_at > 0
-            && all(pod).any(|spec| {
+            && all_containers(pod).any(|spec| {
                 observed.newest(&spec.name).is_some_and(|newest| !self.contains(newest))
             })
     }

@@ -44,13 +44,12 @@ const LOST_REASON: &str = "ContainerStatusUnknown";
 const LOST_MESSAGE: &str = "The container could not be located when the pod was terminated";
 const LOST_EXIT_CODE: i32 = 137;
 
-#[deprecated(note = "time=>format_time")]
-fn time(at: Timestamp) -> String {
+fn format_time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 fn format_nanoseconds(nanoseconds: i64) -> String {
-    Timestamp::from_nanosecond(i128::from(nanoseconds)).map(time).unwrap_or_default()
+    Timestamp::from_nanosecond(i128::from(nanoseconds)).map(format_time).unwrap_or_default()
 }
 
 impl Input<'_> {
@@ -358,7 +357,7 @@ impl Input<'_> {
                 "message": rejection.message,
                 "qosClass": config::qos_class(self.pod),
                 "observedGeneration": self.pod.metadata.generation,
-                "startTime": self.state.start_time.map(time),
+                "startTime": self.state.start_time.map(format_time),
             });
         }
         let phase = self.phase();
@@ -394,7 +393,7 @@ impl Input<'_> {
         }
         self.set_pod_resources(&mut status);
         if let Some(start) = self.state.start_time {
-            status["startTime"] = json!(time(start));
+            status["startTime"] = json!(format_time(start));
         }
         if let Some(generation) = self.pod.metadata.generation {
             status["observedGeneration"] = json!(generation);

@@ -96,7 +96,7 @@ impl Worker {
         let Some(handler) = handler else { return };
         let Some(address) = self.address(pod, observed) else { return };
         let timeout = stop.grace + HOOK_OVERRUN_MAX;
-        if self.hook(&spec, &stop.id, address, handler, Some(timeout)).await.is_err() {
+        if self.run_hook(&spec, &stop.id, address, handler, Some(timeout)).await.is_err() {
             self.container_event(
                 pod,
                 &spec,

@@ -135,7 +135,7 @@ impl Worker {
             () = self.sync_until_cleaned_up(desired, state) => {}
             () = cancel.cancelled() => {}
         }
-        self.objects.follow(model::uid(&initial_pod), &BTreeSet::new(), &self.subscriber);
+        self.objects.subscribe(model::uid(&initial_pod), &BTreeSet::new(), &self.subscriber);
         self.probers.lock().clear();
         reporter.abort();
     }
@@ -146,7 +146,7 @@ impl Worker {
         let mut state = self.state.lock();
         state.is_new = model::start_time(pod).is_none();
         state.start_time = Some(model::start_time(pod).unwrap_or_else(Timestamp::now));
-        state.restart_wait_max = Some(self.options.configuration.restart_wait_max);
+        state.restart_backoff_max = Some(self.options.configuration.max_container_restart_period);
         state.restore_attempts(pod);
         state.restore_pending_restarts(pod);
         state.allocation = Allocation::from_status(pod);
@@ -175,12 +175,12 @@ impl Worker {
             let plan = self.sync_once(&snapshot, &mut desired, &state.status).await;
             let operation =
                 if edited { "update" } else { std::mem::replace(&mut state.operation, "sync") };
-            metrics::worked(operation, started_at.elapsed());
+            metrics::record_pod_sync(operation, started_at.elapsed());
             let Some(plan) = plan else { continue };
             if plan.is_torn_down {
                 state.wait_until_reported(&mut desired).await;
                 state.volumes.refresh.shutdown().await;
-                self.finish(&snapshot).await;
+                self.clean_up(&snapshot).await;
                 self.is_cleaned_up.store(true, Ordering::Release);
                 return;
             }
@@ -189,8 +189,9 @@ impl Worker {
             }
             let volumes = &mut state.volumes;
             self.sync_volumes(&snapshot, volumes).await;
-            let timeout =
-                plan.wake.map_or(RESYNC_PERIOD, |deadline| time_until(deadline).min(RESYNC_PERIOD));
+            let timeout = plan
+                .next_sync_at
+                .map_or(RESYNC_PERIOD, |deadline| time_until(deadline).min(RESYNC_PERIOD));
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { return },
                 () = self.wake.notified() => {}
@@ -216,7 +217,7 @@ impl Worker {
         let needs_refresh = !is_terminal
             && !snapshot.removed
             && !model::is_deleted(&snapshot.pod)
-            && crate::volumes::changes(&snapshot.pod);
+            && crate::volumes::needs_refresh(&snapshot.pod);
         if volumes.is_due && needs_refresh && volumes.refresh.is_empty() {
             volumes.is_due = false;
             volumes.last_refresh = Instant::now();

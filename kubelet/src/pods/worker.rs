@@ -37,8 +37,8 @@ use crate::{
     runtime::RuntimeError,
     shutdown::interrupted,
     volumes::{
-        Tokens,
-        objects::{Objects, Subscriber},
+        TokenCache,
+        objects::{ObjectCache, Subscriber},
     },
 };
 
@@ -86,10 +86,10 @@ pub struct Shared {
     pub options: Options,
     pub services: Reflector<Service>,
     /// Cache of ServiceAccount tokens.
-    pub tokens: Arc<Tokens>,
+    pub tokens: Arc<TokenCache>,
     pub pods: Pods,
     /// Watched ConfigMaps and Secrets.
-    pub objects: Arc<Objects>,
+    pub objects: Arc<ObjectCache>,
     pub health: NodeHealth,
     /// Watches this kubelet's Node object.
     pub node_watcher: NodeWatcher,
@@ -105,11 +105,11 @@ pub struct Shared {
 pub struct Worker {
     pub(super) options: Options,
     pub(super) services: Reflector<Service>,
-    pub(super) tokens: Arc<Tokens>,
+    pub(super) tokens: Arc<TokenCache>,
     /// All pods on the node, for computing the resources left for this one.
     pub(super) pods: Pods,
     /// Watches the objects that the pod references.
-    pub(super) objects: Arc<Objects>,
+    pub(super) objects: Arc<ObjectCache>,
     pub(super) subscriber: Subscriber,
     pub(super) health: NodeHealth,
     pub(super) node_watcher: NodeWatcher,
@@ -237,7 +237,7 @@ impl Worker {
                 Duration::try_from(now.duration_since(at.unwrap_or(now))).unwrap_or_default()
             };
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-            metrics::pod_started(since(state.start_time), since(created));
+            metrics::record_pod_start(since(state.start_time), since(created));
         }
         self.record_waiting_events(&pod, &plan);
         // As in Kubernetes, a stop and restart appear as one step: the intermediate state is not

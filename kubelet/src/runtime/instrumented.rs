@@ -15,7 +15,7 @@ use super::{
     Resources, RetainedLayer, RuntimeError, RuntimeService, RuntimeStatus, Sandbox, SandboxConfig,
     SandboxStats,
 };
-use crate::{cgroups::CgroupDriver, images::Found, metrics};
+use crate::{cgroups::CgroupDriver, images::BeforeCommit, metrics};
 
 /// Forwards each call to a service, and records its duration and result.
 pub struct Instrumented<S: ?Sized>(pub Arc<S>);
@@ -27,7 +27,7 @@ async fn timed<T>(
 ) -> Result<T, RuntimeError> {
     let started_at = Instant::now();
     let result = work.await;
-    metrics::runtime_operation(name, result.is_err(), started_at.elapsed());
+    metrics::record_runtime_operation(name, result.is_err(), started_at.elapsed());
     result
 }
 
@@ -45,7 +45,7 @@ impl RuntimeService for Instrumented<dyn RuntimeService> {
         let started_at = Instant::now();
         let handler = config.runtime_handler.clone();
         let result = timed("run_podsandbox", self.0.run_sandbox(config)).await;
-        metrics::sandbox_run(&handler, result.is_err(), started_at.elapsed());
+        metrics::record_sandbox_run(&handler, result.is_err(), started_at.elapsed());
         result
     }
 
@@ -155,7 +155,7 @@ impl ImageService for Instrumented<dyn ImageService> {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        on_resolved: &Found<'_>,
+        on_resolved: &BeforeCommit<'_>,
     ) -> Result<String, RuntimeError> {
         timed("pull_image", self.0.pull_image(image, auth, sandbox, on_resolved)).await
     }

@@ -28,12 +28,12 @@ pub use self::{
     seccomp::Seccomp,
     services::{CgroupManager, ImageMount, ImageService, ImageVolume, PortStream, RuntimeService},
     stats::{
-        CgroupDetails, ContainerStats, DiskUsage, FileSystem, Network, NodeStats, Pressure,
-        Pressures, SandboxStats, Stall, SystemCgroupStats, Throttling, Traffic, Transfer, Usage,
+        CgroupDetails, ContainerStats, DiskIo, FileSystem, IoCounters, NetworkStats, NodeStats,
+        Pressure, Pressures, PsiData, SandboxStats, SystemCgroupStats, Throttling, Traffic, Usage,
     },
     status::{NotReady, RuntimeHandler, RuntimeStatus},
 };
-use crate::cgroups::huge_pages::Pages;
+use crate::cgroups::huge_pages::HugePages;
 
 /// The RuntimeClass handler that runs programs of the node instead of images. Also the `image_ref`
 /// of such a container.
@@ -127,8 +127,7 @@ pub struct Resources {
     /// NUMA nodes to allocate memory from, in the same format as `cpus`.
     pub memory_nodes: Option<String>,
     /// Huge page limits by size. Unlisted sizes are limited to zero.
-    #[deprecated(note = "pages=>huge_pages")]
-    pub pages: Pages,
+    pub huge_pages: HugePages,
     /// Bytes of swap.
     pub swap_limit: u64,
     /// Whether an OOM kill affects a single process instead of the whole container.
@@ -149,19 +148,16 @@ pub enum Propagation {
 
 /// The PID namespace of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Processes=>PidMode")]
-pub enum Processes {
+pub enum PidMode {
     /// A namespace for this container alone.
     #[default]
-    #[deprecated(note = "Own=>Container")]
-    Own,
+    Container,
     /// The pod's shared namespace.
     Pod,
     /// The host's namespace.
     Node,
     /// The namespace of the container with this ID.
-    #[deprecated(note = "Of=>Target")]
-    Of(String),
+    Target(String),
 }
 
 /// A bind mount of a host file or directory.
@@ -236,8 +232,7 @@ pub struct ContainerConfig {
     /// Whether stdin is closed when the first attached client detaches.
     pub stdin_once: bool,
     /// The PID namespace to use.
-    #[deprecated(note = "processes=>pid_mode")]
-    pub processes: Processes,
+    pub pid_mode: PidMode,
     /// Disables the masked and read-only paths in /proc (`procMount: Unmasked`).
     pub unmasked_proc: bool,
     /// Whether the user's groups from the image's /etc/group are added

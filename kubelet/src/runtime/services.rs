@@ -17,7 +17,7 @@ use super::{
     ExecResult, ExecSession, Image, NodeStats, RegistryAuth, Resources, RetainedLayer,
     RuntimeError, RuntimeStatus, Sandbox, SandboxConfig, SandboxStats,
 };
-use crate::{cgroups::CgroupDriver, images::Found};
+use crate::{cgroups::CgroupDriver, images::BeforeCommit};
 
 /// A connection to a port of a pod. A read error of kind [`std::io::ErrorKind::Other`] is a message
 /// for the user.
@@ -136,7 +136,7 @@ pub trait ImageService: Send + Sync + 'static {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        on_resolved: &Found<'_>,
+        on_resolved: &BeforeCommit<'_>,
     ) -> Result<String, RuntimeError>;
     /// The image of that name, if it is on the node.
     async fn image_status(&self, image: &str) -> Result<Option<Image>, RuntimeError>;

@@ -8,8 +8,7 @@ pub struct Usage {
     pub cpu_user_nanoseconds: u64,
     pub cpu_system_nanoseconds: u64,
     /// CPU usage in nanocores; `None` until there are two samples.
-    #[deprecated(note = "cpu_rate=>cpu_nanocores")]
-    pub cpu_rate: Option<u64>,
+    pub cpu_nanocores: Option<u64>,
     /// Bytes of memory that cannot easily be reclaimed.
     pub memory_working_set: u64,
     /// Bytes of memory, caches included.
@@ -21,8 +20,7 @@ pub struct Usage {
     /// In bytes; `None` if unlimited.
     pub swap_limit: Option<u64>,
     /// Number of times that the memory limit was reached.
-    #[deprecated(note = "limit_hits=>memory_limit_hits")]
-    pub limit_hits: u64,
+    pub memory_limit_hits: u64,
     /// Bytes of anonymous memory.
     pub memory_rss: u64,
     /// Bytes of page cache.
@@ -57,8 +55,7 @@ pub struct Throttling {
 
 /// Block I/O counters in one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Transfer=>IoCounters")]
-pub struct Transfer {
+pub struct IoCounters {
     pub bytes: u64,
     pub operations: u64,
 }
@@ -75,15 +72,14 @@ pub struct Pressures {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Pressure {
     /// Time in which at least one task was stalled.
-    pub some: Stall,
+    pub some: PsiData,
     /// Time in which all non-idle tasks were stalled.
-    pub full: Stall,
+    pub full: PsiData,
 }
 
 /// One line of a PSI file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Stall=>PsiData")]
-pub struct Stall {
+pub struct PsiData {
     /// Cumulative stall time.
     pub microseconds: u64,
     /// Stalled share of the last 10, 60 and 300 seconds, in hundredths of a percent.
@@ -95,11 +91,9 @@ pub struct ContainerStats {
     /// CPU time and memory.
     pub usage: Usage,
     /// Size of the writable layer.
-    #[deprecated(note = "written_bytes=>writable_layer_bytes")]
-    pub written_bytes: u64,
+    pub writable_layer_bytes: u64,
     /// Inodes used by the writable layer.
-    #[deprecated(note = "written_inodes=>writable_layer_inodes")]
-    pub written_inodes: u64,
+    pub writable_layer_inodes: u64,
 }
 
 /// Additional stats of a cgroup, which require a scan of its processes.
@@ -124,20 +118,18 @@ pub struct CgroupDetails {
     pub sockets: u64,
     /// The main process's open file limit; `None` without a process.
     pub open_files_max: Option<u64>,
-    pub disks: Vec<DiskUsage>,
+    pub disks: Vec<DiskIo>,
 }
 
 /// A cgroup's I/O on one block device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "DiskUsage=>DiskIo")]
-pub struct DiskUsage {
+pub struct DiskIo {
     /// The device's path, or `MAJOR:MINOR` if that is unknown.
     pub device: String,
     /// Major and minor device numbers.
-    #[deprecated(note = "number=>device_number")]
-    pub number: (u32, u32),
-    pub read: Transfer,
-    pub written: Transfer,
+    pub device_number: (u32, u32),
+    pub read: IoCounters,
+    pub written: IoCounters,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -145,13 +137,12 @@ pub struct SandboxStats {
     /// CPU time and memory of all the pod's containers.
     pub usage: Usage,
     /// Counters of the pod's network interface.
-    pub network: Option<Network>,
+    pub network: Option<NetworkStats>,
 }
 
 /// Counters of a network interface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Network=>NetworkStats")]
-pub struct Network {
+pub struct NetworkStats {
     pub received: Traffic,
     pub sent: Traffic,
 }
@@ -191,8 +182,7 @@ pub struct NodeStats {
     /// CPU time and memory of all pods.
     pub pods: Usage,
     /// Creation time of the pods' parent cgroup, in nanoseconds since the epoch.
-    #[deprecated(note = "pods_since=>pods_created_at")]
-    pub pods_since: i64,
+    pub pods_created_at: i64,
     /// The cgroup that the kubelet and the runtime run in, if they have one.
     pub system: Option<SystemCgroupStats>,
     /// CPU time and memory of everything on the node.

@@ -15,8 +15,7 @@ use crate::{
 
 /// Returns the newest started container with this name or, if `previous` is set, the container in
 /// the status's `lastState`. During restart backoff both are the same container.
-#[deprecated(note = "choose=>select")]
-pub fn choose(
+pub fn select(
     pod: &Pod,
     name: &str,
     previous: bool,
@@ -42,8 +41,12 @@ pub fn choose(
 
 /// Like `select`, but reconstructs the container and its log path from the pod's status. A power
 /// loss removes containers from the runtime, but their logs remain.
-#[deprecated(note = "lost=>reconstruct_from_status")]
-pub fn lost(pod: &Pod, name: &str, previous: bool, logs: &Path) -> Option<Container> {
+pub fn reconstruct_from_status(
+    pod: &Pod,
+    name: &str,
+    previous: bool,
+    logs: &Path,
+) -> Option<Container> {
     let newest = container_from_status(status(pod, name)?)?;
     let is_newest = !previous || last_terminated_id(pod, name)? == newest.id;
     let attempt = if is_newest { newest.attempt } else { newest.attempt.checked_sub(1)? };
@@ -127,8 +130,13 @@ mod tests {
                 "lastState": last,
             });
             let pod = json!({"metadata": {"name": "p"}, "status": {"containerStatuses": [status]}});
-            lost(&serde_json::from_value(pod).unwrap(), "c", previous, "/l".as_ref())
-                .map(|container| container.log_path)
+            reconstruct_from_status(
+                &serde_json::from_value(pod).unwrap(),
+                "c",
+                previous,
+                "/l".as_ref(),
+            )
+            .map(|container| container.log_path)
         };
         let terminated = |id: &str| {
             json!({
@@ -154,7 +162,7 @@ mod tests {
         });
         let pod: Pod = serde_json::from_value(pod).unwrap();
         let reconstruct = |previous| {
-            choose(&pod, "c", previous, containers.to_vec()).map(|container| container.id)
+            select(&pod, "c", previous, containers.to_vec()).map(|container| container.id)
         };
         assert_eq!(
             (reconstruct(false).as_deref(), reconstruct(true).as_deref()),

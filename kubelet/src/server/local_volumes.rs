@@ -32,7 +32,7 @@ pub async fn serve(options: &Options, method: &Method, name: &str) -> Response<B
         if is_delete {
             return local::mark_deleted(&root, &volume).map(|()| serde_json::json!({}));
         }
-        local::make(&root, &volume).map(|path| serde_json::json!({ "path": path }))
+        local::create(&root, &volume).map(|path| serde_json::json!({ "path": path }))
     };
     let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
     if is_delete {

@@ -59,7 +59,7 @@ impl LogQuery {
     /// Parses the parameters. Returns the default value if none is set.
     fn parse(query: &Query) -> Result<Self, Rejection> {
         let mut errors = Vec::new();
-        let queries = query.all("query");
+        let queries = query.get_all("query");
         // A name with a slash refers to a file.
         let is_file = |name: &String| name.contains(['/', '\\']);
         let (files, services): (Vec<String>, Vec<String>) =

@@ -44,7 +44,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::streams::spdy;
-pub use self::{logs::last_lines, system_logs::log_folder};
+pub use self::{logs::last_lines, system_logs::log_directory};
 use crate::{
     Error, Options,
     pods::{Pods, config, model},
@@ -96,8 +96,7 @@ struct Shared {
     /// The registry for `/metrics/probes`.
     probe_registry: Registry,
     /// When the kubelet was started.
-    #[deprecated(note = "started=>started_at")]
-    started: jiff::Timestamp,
+    started_at: jiff::Timestamp,
 }
 
 /// The status code and message of a rejected request.
@@ -170,11 +169,11 @@ impl Server {
             options,
             auth,
             trust,
-            untrusted_connections: untrusted_connections,
+            untrusted_connections,
             rates,
             metrics_registry,
             probe_registry,
-            started,
+            started_at: started,
         });
         Ok(Self { listener, shared })
     }
@@ -219,7 +218,7 @@ async fn watch_trust(shared: Arc<Shared>) {
         &trust.revocations,
         save_error,
     ));
-    while tokio::time::timeout(reload::POLL, &mut revocation_watch).await.is_err() {
+    while tokio::time::timeout(reload::RELOAD_POLL_INTERVAL, &mut revocation_watch).await.is_err() {
         trust.refresh();
     }
 }
@@ -263,7 +262,7 @@ async fn serve_connection(
             let token = auth::bearer_token(request.headers()).filter(|_| subject.is_none());
             let mut response = shared.handle(request, subject.as_ref()).await;
             if let Some(token) = token {
-                response = token_streams.limit(
+                response = token_streams.bind_to_token(
                     response,
                     Box::pin(async move { shared.auth.wait_until_invalid(token).await }),
                 );
@@ -295,8 +294,7 @@ impl Query {
         names.iter().any(|name| matches!(self.get(name), Some("1" | "true")))
     }
 
-    #[deprecated(note = "all=>get_all")]
-    fn all(&self, name: &str) -> Vec<String> {
+    fn get_all(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(key, _)| key == name).map(|(_, value)| value.clone()).collect()
     }
 }
@@ -373,19 +371,22 @@ impl Shared {
                 json(&stats::summary(&self.options, &self.pods, &self.rates).await)
             }
             (&Method::GET, ["metrics", "resource"]) => {
-                stats::text(&stats::resource(&self.options, &self.pods).await)
+                stats::text(&stats::render_resource_metrics(&self.options, &self.pods).await)
             }
             (&Method::GET, ["metrics", "cadvisor"]) => {
                 stats::text(&stats::cadvisor(&self.options, &self.pods).await)
             }
             (&Method::GET, ["metrics", "slis"]) => stats::text(&health::slis()),
-            (&Method::GET, ["metrics", "probes"]) => {
-                stats::text(&kontiki_metrics::text(&self.probe_registry).unwrap_or_default())
-            }
+            (&Method::GET, ["metrics", "probes"]) => stats::text(
+                &kontiki_metrics::encode_registry(&self.probe_registry).unwrap_or_default(),
+            ),
             (&Method::GET, ["metrics"]) => {
                 let metrics_registry =
-                    kontiki_metrics::text(&self.metrics_registry).unwrap_or_default();
-                stats::text(&(stats::kubelet(&self.options, &self.pods).await + &metrics_registry))
+                    kontiki_metrics::encode_registry(&self.metrics_registry).unwrap_or_default();
+                stats::text(
+                    &(stats::render_kubelet_metrics(&self.options, &self.pods).await
+                        + &metrics_registry),
+                )
             }
             _ => text(StatusCode::NOT_FOUND, "404 page not found\n"),
         }
@@ -393,12 +394,12 @@ impl Shared {
 
     /// Serves the node's logs, by path or by service name.
     async fn serve_system_logs(&self, path: &str, query: &Query) -> Response<Body> {
-        let directory = log_folder(&self.options.logs);
+        let directory = log_directory(&self.options.logs);
         let configuration = &self.options.configuration;
-        if !configuration.system_logs {
+        if !configuration.enable_system_log_handler {
             return text(StatusCode::METHOD_NOT_ALLOWED, "logs endpoint is disabled.\n");
         }
-        let response = if configuration.log_query {
+        let response = if configuration.enable_system_log_query {
             log_query::serve(directory, path, query).await
         } else {
             None
@@ -417,7 +418,7 @@ impl Shared {
             .and_then(|value| value.to_str().ok())
             .unwrap_or_default();
         let version = GIT_VERSION.trim_start_matches('v');
-        let component = Component { name: "kubelet", started: self.started, version };
+        let component = Component { name: "kubelet", started_at: self.started_at, version };
         let page = match request.uri().path().trim_matches('/') {
             "statusz" => zpages::statusz(component, &PATHS, jiff::Timestamp::now(), accept),
             _ => zpages::flagz(component, &self.options.flags, accept),
@@ -454,7 +455,7 @@ impl Shared {
         query: &Query,
         request: Request<Incoming>,
     ) -> Response<Body> {
-        let command = query.all("command");
+        let command = query.get_all("command");
         if command.is_empty() {
             return text(StatusCode::BAD_REQUEST, "you must specify at least 1 of command");
         }
@@ -483,7 +484,7 @@ impl Shared {
     /// Runs a command synchronously and returns only its output.
     async fn run(&self, container: &Container, query: &Query) -> Response<Body> {
         let command = query
-            .all("cmd")
+            .get_all("cmd")
             .iter()
             .flat_map(|cmd| cmd.split(' ').map(str::to_owned).collect::<Vec<_>>())
             .collect();
@@ -523,7 +524,7 @@ impl Shared {
     async fn running_container(&self, namespace: &str, pod: &str, name: &str) -> Option<Container> {
         let api_pod = self.pods.get(namespace, pod)?;
         let containers = self.runtime.list_containers().await.unwrap_or_default();
-        containers::choose(&api_pod, name, false, containers)
+        containers::select(&api_pod, name, false, containers)
             .filter(|container| container.state == ContainerState::Running)
     }
 
@@ -545,10 +546,10 @@ impl Shared {
             ));
         }
         let containers = self.runtime.list_containers().await.unwrap_or_default();
-        if let Some(container) = containers::choose(&api_pod, name, previous, containers) {
+        if let Some(container) = containers::select(&api_pod, name, previous, containers) {
             return Ok(container);
         }
-        if let Some(lost) = containers::lost(
+        if let Some(lost) = containers::reconstruct_from_status(
             &api_pod,
             name,
             previous,

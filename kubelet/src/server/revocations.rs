@@ -8,7 +8,7 @@ use http::Method;
 use kontiki_api::revocation::{PATH, Revocations};
 use kontiki_backoff::Exponential;
 use kontiki_client::Client;
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use tokio::sync::watch;
 
 /// Delay between two polls, and the first backoff.
@@ -63,5 +63,5 @@ pub async fn watch_and_save(
 async fn save(file: &Path, list: &watch::Sender<Revocations>) -> anyhow::Result<()> {
     let file = file.to_owned();
     let text = serde_json::to_vec(&*list.borrow())?;
-    tokio::task::spawn_blocking(move || write_atomically(&file, &text, SECRET)).await?
+    tokio::task::spawn_blocking(move || write_atomically(&file, &text, SECRET_FILE_MODE)).await?
 }

@@ -37,8 +37,7 @@ const RESERVED: &AsciiSet = &CONTROLS
 
 /// The directory to serve: the parent of `pod_logs` if that is named `pods`, otherwise `pod_logs`
 /// itself.
-#[deprecated(note = "log_folder=>log_directory")]
-pub fn log_folder(pod_logs: &Path) -> &Path {
+pub fn log_directory(pod_logs: &Path) -> &Path {
     let is_standard_layout = pod_logs.file_name().is_some_and(|name| name == "pods");
     pod_logs.parent().filter(|_| is_standard_layout).unwrap_or(pod_logs)
 }
@@ -141,7 +140,7 @@ mod tests {
         std::fs::write(logs.join("pods/a b/0.log"), "said").unwrap();
         std::fs::write(root.path().join("secret"), "hidden").unwrap();
         std::os::unix::fs::symlink(root.path().join("secret"), logs.join("link")).unwrap();
-        let directory = log_folder(&logs.join("pods")).to_owned();
+        let directory = log_directory(&logs.join("pods")).to_owned();
         assert_eq!(directory, logs);
         for (path, code, body) in [
             (

@@ -22,13 +22,13 @@ use tokio_rustls::TlsAcceptor;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::auth::Subject;
-use crate::{Error, options::Certificate};
+use crate::{Error, options::CertificateSource};
 
 /// Longest sleep before the wall clock, which may jump, is read again.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Resolves the node's current certificate on each handshake.
-struct CertificateResolver(Certificate);
+struct CertificateResolver(CertificateSource);
 
 impl fmt::Debug for CertificateResolver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -50,7 +50,7 @@ pub struct Tls {
 
 impl Tls {
     /// Client certificates are optional, since clients may use a token.
-    fn load(client_ca: &Path, certificate: Certificate) -> anyhow::Result<Self> {
+    fn load(client_ca: &Path, certificate: CertificateSource) -> anyhow::Result<Self> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         let pem = std::fs::read(client_ca)?;
@@ -80,7 +80,7 @@ pub struct Trust {
 impl Trust {
     pub fn new(
         client_ca: PathBuf,
-        certificate: Certificate,
+        certificate: CertificateSource,
         revocations: Revocations,
     ) -> Result<Self, Error> {
         let file = Reloading::new(vec![client_ca.clone()], move || {
@@ -88,7 +88,7 @@ impl Trust {
                 .map_err(|cause| Error::Tls { path: client_ca.clone(), cause })
         })?;
         Ok(Self {
-            current: watch::Sender::new(file.now()),
+            current: watch::Sender::new(file.current()),
             file,
             revocations: watch::Sender::new(revocations),
         })
@@ -98,7 +98,7 @@ impl Trust {
     /// connection.
     pub fn refresh(&self) -> Arc<Tls> {
         self.current.send_if_modified(|current| {
-            let previous = std::mem::replace(current, self.file.now());
+            let previous = std::mem::replace(current, self.file.current());
             !Arc::ptr_eq(&previous, current)
         });
         Arc::clone(&self.current.borrow())
@@ -185,7 +185,7 @@ fn subject(leaf: &CertificateDer<'_>) -> Option<(Subject, Timestamp)> {
 mod tests {
     use futures::FutureExt;
     use kontiki_api::revocation::Revocation;
-    use kontiki_host::files::{PUBLIC, write_atomically};
+    use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 
     use super::*;
@@ -203,9 +203,9 @@ mod tests {
         let (old, issuer) = new_ca();
         let (new, _) = new_ca();
         let path = directory.path().join("ca.crt");
-        let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC).unwrap();
+        let write = |pem: &str| write_atomically(&path, pem.as_bytes(), PUBLIC_FILE_MODE).unwrap();
         write(&old);
-        let unused: Certificate =
+        let unused: CertificateSource =
             Arc::new(|| -> Arc<CertifiedKey> { unreachable!("the test performs no handshake") });
         let trust = Trust::new(path.clone(), unused, Revocations::default()).unwrap();
         let connect = |user: &str| {

@@ -40,8 +40,11 @@ impl TokenStreams {
         (Self { upgraded }, must_close)
     }
 
-    #[deprecated(note = "limit=>bind_to_token")]
-    pub fn limit(&self, response: Response<Body>, invalidated: Invalidated) -> Response<Body> {
+    pub fn bind_to_token(
+        &self,
+        response: Response<Body>,
+        invalidated: Invalidated,
+    ) -> Response<Body> {
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             drop(self.upgraded.try_send(invalidated));
             return response;

@@ -32,7 +32,7 @@ use kontiki_client::{
 };
 
 pub use self::{
-    plan::{Period, groups, periods, total},
+    plan::{PriorityGracePeriod, groups, periods, total_grace_period},
     runtime::Runtime,
     terminate::{TIMEOUT, Termination},
     withdraw::{WITHDRAWAL_MAX, withdraw_for_kubelet},
@@ -82,10 +82,10 @@ pub async fn list_pods<'a>(clients: &'a [Client], node: &str) -> Option<(&'a Cli
 
 /// Terminates all pods, and returns once they have exited or their grace periods have expired.
 pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder: &Recorder) {
-    let periods = &options.configuration.shutdown;
+    let periods = &options.configuration.shutdown_periods;
     if pods.is_suspended() {
         // A command has stopped the containers.
-        health.until_reported(REPORT_TIMEOUT).await;
+        health.wait_until_reported(REPORT_TIMEOUT).await;
         return;
     }
     announce(options, health, recorder);
@@ -111,11 +111,11 @@ pub async fn run(options: &Options, health: &NodeHealth, pods: &Handle, recorder
         );
         terminate_pods(options, pods, &group.pods, group.grace).await;
     }
-    health.until_reported(REPORT_TIMEOUT).await;
+    health.wait_until_reported(REPORT_TIMEOUT).await;
 }
 
 fn announce(options: &Options, health: &NodeHealth, recorder: &Recorder) {
-    health.shut_down();
+    health.set_shutting_down();
     let message = "Shutdown manager detected shutdown event";
     recorder.event(&node::reference(&options.node_name), EventType::Normal, "Shutdown", message);
 }
@@ -130,7 +130,7 @@ async fn release(options: &Options, health: &NodeHealth, pods: &Handle) {
         REPORT_TIMEOUT,
     )
     .await;
-    health.until_reported(REPORT_TIMEOUT).await;
+    health.wait_until_reported(REPORT_TIMEOUT).await;
 }
 
 /// Whether a controller can replace the pod on another node, without the loss of a volume that is
@@ -138,7 +138,7 @@ async fn release(options: &Options, health: &NodeHealth, pods: &Handle) {
 fn is_replaceable(pod: &Pod) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     !model::is_static(pod)
-        && !anonymous_volumes::are_tied_to(pod)
+        && !anonymous_volumes::data_is_tied_to(pod)
         && owners.any(|owner| owner.controller == Some(true) && owner.kind != "DaemonSet")
 }
 

@@ -11,27 +11,26 @@ const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
 /// The grace period for pods from `priority` up to the next period's priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Period=>PriorityGracePeriod")]
-pub struct Period {
+pub struct PriorityGracePeriod {
     /// Inclusive lower bound.
     pub priority: i32,
     pub grace: Duration,
 }
 
 /// Every pod gets its own grace period, and critical pods terminate last.
-pub(super) static UNLIMITED: [Period; 2] = [
-    Period { priority: 0, grace: Duration::MAX },
-    Period { priority: CRITICAL_PRIORITY, grace: Duration::MAX },
+pub(super) static UNLIMITED: [PriorityGracePeriod; 2] = [
+    PriorityGracePeriod { priority: 0, grace: Duration::MAX },
+    PriorityGracePeriod { priority: CRITICAL_PRIORITY, grace: Duration::MAX },
 ];
 
 /// Converts `shutdownGracePeriod` and `shutdownGracePeriodCriticalPods` to periods. The former
 /// includes the latter.
-pub fn periods(total_grace: Duration, critical: Duration) -> Vec<Period> {
+pub fn periods(total_grace: Duration, critical: Duration) -> Vec<PriorityGracePeriod> {
     match total_grace.checked_sub(critical) {
         Some(others) if !total_grace.is_zero() => {
             vec![
-                Period { priority: 0, grace: others },
-                Period { priority: CRITICAL_PRIORITY, grace: critical },
+                PriorityGracePeriod { priority: 0, grace: others },
+                PriorityGracePeriod { priority: CRITICAL_PRIORITY, grace: critical },
             ]
         }
         _ => Vec::new(),
@@ -39,8 +38,7 @@ pub fn periods(total_grace: Duration, critical: Duration) -> Vec<Period> {
 }
 
 /// The sum of all grace periods.
-#[deprecated(note = "total=>total_grace_period")]
-pub fn total(periods: &[Period]) -> Duration {
+pub fn total_grace_period(periods: &[PriorityGracePeriod]) -> Duration {
     periods.iter().map(|period| period.grace).sum()
 }
 
@@ -55,7 +53,7 @@ pub struct Group {
 
 /// The groups in termination order, omitting empty ones. Pods below the lowest priority join the
 /// first group.
-pub fn groups(periods: &[Period], pods: &[Arc<Pod>]) -> Vec<Group> {
+pub fn groups(periods: &[PriorityGracePeriod], pods: &[Arc<Pod>]) -> Vec<Group> {
     let mut groups: Vec<Group> =
         periods.iter().map(|period| Group { grace: period.grace, pods: Vec::new() }).collect();
     for pod in pods {
@@ -95,7 +93,7 @@ mod tests {
     #[test]
     fn critical_pods_terminate_last_and_grace_is_capped_by_group() {
         let periods = periods(Duration::from_secs(30), Duration::from_secs(10));
-        assert_eq!(total(&periods), Duration::from_secs(30));
+        assert_eq!(total_grace_period(&periods), Duration::from_secs(30));
         let pods = [
             pod("critical", CRITICAL_PRIORITY + 1000, 30),
             pod("slow", 0, 3600),
@@ -109,7 +107,10 @@ mod tests {
 
     #[test]
     fn pod_gets_highest_period_not_above_its_priority() {
-        let period = |priority, seconds| Period { priority, grace: Duration::from_secs(seconds) };
+        let period = |priority, seconds| PriorityGracePeriod {
+            priority,
+            grace: Duration::from_secs(seconds),
+        };
         let periods = [period(0, 60), period(1000, 50), period(10_000, 40)];
         let pods = [
             pod("a", 999, 100),

@@ -47,7 +47,7 @@ pub struct Termination<'a> {
     /// and no hook.
     pub api_pods: &'a [Pod],
     /// The order and the limits that the kubelet's configuration sets, if any.
-    pub periods: &'a [plan::Period],
+    pub periods: &'a [plan::PriorityGracePeriod],
     /// The limit for all grace periods together. Every container gets two seconds regardless.
     pub timeout: Duration,
     /// Receives a line of text for each step, and periodically while waiting.

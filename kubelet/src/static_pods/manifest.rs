@@ -37,7 +37,7 @@ fn into_static_pod(
         bail!("couldn't parse as pod(it is a {} of {})", pod["kind"], pod["apiVersion"]);
     }
     // Type-check the fields, which the code below relies on.
-    let resource = registry::of(&PODS).context("the Pod resource is not registered")?;
+    let resource = registry::find_by_key(&PODS).context("the Pod resource is not registered")?;
     resource
         .clean(&mut pod)
         .map_err(|status| anyhow!("couldn't parse as pod({})", status.message))?;

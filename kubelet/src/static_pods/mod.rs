@@ -80,8 +80,8 @@ pub fn start(
             let path = dir.clone();
             let removals = Arc::clone(&removals);
             let scan = move || {
-                let removed = removals.take(&path);
-                files(&path).map(|files| (files, removed))
+                let removed = removals.drain(&path);
+                list_manifests(&path).map(|files| (files, removed))
             };
             let (files, removed) =
                 match tokio::task::spawn_blocking(scan).await.map_err(io::Error::other).flatten() {
@@ -109,8 +109,9 @@ pub fn start(
             update_first_seen(&mut first_seen, &files, &removed, Timestamp::now());
             let paths = first_seen.clone();
             let node = node_name.clone();
-            let pods =
-                tokio::task::spawn_blocking(move || pods(&paths, &node)).await.unwrap_or_default();
+            let pods = tokio::task::spawn_blocking(move || load_pods(&paths, &node))
+                .await
+                .unwrap_or_default();
             previous_files = files;
             let publish = |last_reported: &mut Option<Arc<Vec<Arc<Pod>>>>| {
                 let is_changed = last_reported.as_deref() != Some(&pods);
@@ -166,8 +167,7 @@ fn is_settled(files: &Files, now: SystemTime) -> bool {
 
 /// Lists the manifests: `manifest_path` itself, or the files in that directory. Hidden files are
 /// skipped, since they may be partially written.
-#[deprecated(note = "files=>list_manifests")]
-fn files(manifest_path: &Path) -> io::Result<Files> {
+fn list_manifests(manifest_path: &Path) -> io::Result<Files> {
     let paths = if fs::metadata(manifest_path)?.is_file() {
         vec![manifest_path.to_owned()]
     } else {
@@ -197,8 +197,7 @@ fn files(manifest_path: &Path) -> io::Result<Files> {
 }
 
 /// Parses the manifests, skipping invalid ones. If two pods have the same name, the first wins.
-#[deprecated(note = "pods=>load_pods")]
-fn pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
+fn load_pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
     for (path, first_seen) in paths {
         let text = fs::read(path).map_err(anyhow::Error::from);
@@ -243,12 +242,12 @@ mod tests {
         write("d.yaml", "no pod");
         write(".e.yaml", &text("e"));
         fs::create_dir(directory.path().join("f")).unwrap();
-        let manifests = files(directory.path()).unwrap();
+        let manifests = list_manifests(directory.path()).unwrap();
         assert_eq!(manifests.len(), 4);
         let paths: FirstSeen =
             manifests.into_keys().map(|path| (path, Timestamp::UNIX_EPOCH)).collect();
         let names: Vec<_> =
-            pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
+            load_pods(&paths, "n").iter().map(|pod| pod.metadata.name.clone().unwrap()).collect();
         assert_eq!(names, ["a-n", "b-n"]);
     }
 
@@ -257,7 +256,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
-        assert_eq!(files(&path).unwrap().into_keys().collect::<Vec<_>>(), [path]);
+        assert_eq!(list_manifests(&path).unwrap().into_keys().collect::<Vec<_>>(), [path]);
     }
 
     #[test]
@@ -269,10 +268,10 @@ mod tests {
         let removals = RemovalWatcher::new();
         let mut first_seen = FirstSeen::new();
         let mut scan = |second| {
-            let removed = removals.take(directory.path());
+            let removed = removals.drain(directory.path());
             update_first_seen(
                 &mut first_seen,
-                &files(directory.path()).unwrap(),
+                &list_manifests(directory.path()).unwrap(),
                 &removed,
                 Timestamp::from_second(second).unwrap(),
             );
@@ -292,13 +291,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.yaml");
         fs::write(&path, text("a")).unwrap();
-        let before = files(directory.path()).unwrap();
+        let before = list_manifests(directory.path()).unwrap();
         let other = directory.path().join(".new");
         fs::write(&other, text("b")).unwrap();
         let time = fs::metadata(&path).unwrap().modified().unwrap();
         fs::File::options().write(true).open(&other).unwrap().set_modified(time).unwrap();
         fs::rename(other, path).unwrap();
-        assert_ne!(files(directory.path()).unwrap(), before);
+        assert_ne!(list_manifests(directory.path()).unwrap(), before);
     }
 
     #[test]

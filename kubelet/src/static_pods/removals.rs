@@ -23,8 +23,7 @@ impl RemovalWatcher {
 
     /// Names of the files deleted or moved away since the last call. The first call starts the
     /// watch.
-    #[deprecated(note = "take=>drain")]
-    pub fn take(&self, directory: &Path) -> BTreeSet<OsString> {
+    pub fn drain(&self, directory: &Path) -> BTreeSet<OsString> {
         let mut names = BTreeSet::new();
         let Some(inotify_fd) = &self.0 else { return names };
         // The directory may have been replaced. Adding an existing watch again is harmless.

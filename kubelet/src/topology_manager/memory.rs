@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AdmissionError, Hints, Nodes, bit, hints, node_ids,
+    AdmissionError, Hints, NumaMask, hints, node_ids, node_mask,
     numa::{Amounts, Node},
 };
 use crate::{
@@ -38,7 +38,7 @@ const MEMORY: &str = "memory";
 /// A container's memory assignment and its NUMA nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Block {
-    nodes: Nodes,
+    nodes: NumaMask,
     amounts: Amounts,
 }
 
@@ -95,8 +95,7 @@ impl MemoryManager {
 
     /// The containers' total memory and huge page requests that must be pinned; empty if pinning
     /// does not apply.
-    #[deprecated(note = "wanted=>requested_memory")]
-    pub fn wanted<'a>(
+    pub fn requested_memory<'a>(
         &self,
         pod: &Pod,
         containers: impl Iterator<Item = &'a ContainerSpec>,
@@ -125,7 +124,7 @@ impl MemoryManager {
                     .0
                     .parse::<Quantity>()
                     .ok()
-                    .and_then(|amount| u64::try_from(amount.whole()).ok());
+                    .and_then(|amount| u64::try_from(amount.value()).ok());
                 *total.entry(resource.clone()).or_default() += bytes.unwrap_or(0);
             }
         }
@@ -137,7 +136,7 @@ impl MemoryManager {
     pub fn hints(&self, requested: &Amounts) -> Hints {
         let assignments = self.assignments.lock();
         let blocks = || assignments.values().flat_map(BTreeMap::values);
-        let total = |nodes: Nodes, resource: &String| -> u64 {
+        let total = |nodes: NumaMask, resource: &String| -> u64 {
             node_ids(nodes).filter_map(|node| self.nodes.get(&node)?.get(resource)).sum()
         };
         let has_capacity = |nodes| {
@@ -157,7 +156,7 @@ impl MemoryManager {
             u64::from(is_free && requested.iter().all(is_enough))
         };
         hints(
-            self.nodes.keys().copied().map(bit).fold(0, |total, node| total | node),
+            self.nodes.keys().copied().map(node_mask).fold(0, |total, node| total | node),
             1,
             has_capacity,
             has_free,
@@ -169,10 +168,10 @@ impl MemoryManager {
         &self,
         pod: &Pod,
         spec: &ContainerSpec,
-        affinity: Option<Nodes>,
+        affinity: Option<NumaMask>,
     ) -> Result<(), AdmissionError> {
-        let amounts = self.wanted(pod, std::iter::once(spec));
-        if amounts.is_empty() || self.of(model::uid(pod), &spec.name).is_some() {
+        let amounts = self.requested_memory(pod, std::iter::once(spec));
+        if amounts.is_empty() || self.cpuset_mems(model::uid(pod), &spec.name).is_some() {
             return Ok(());
         }
         let affinity = affinity.unwrap_or(0);
@@ -189,16 +188,15 @@ impl MemoryManager {
             .entry(model::uid(pod).to_owned())
             .or_default()
             .insert(spec.name.clone(), Block { nodes, amounts });
-        self.record(&assignments);
+        self.write_checkpoint(&assignments);
         Ok(())
     }
 
     /// The container's NUMA nodes in `cpuset.mems` format; `None` if it is not pinned.
-    #[deprecated(note = "of=>cpuset_mems")]
-    pub fn of(&self, pod: &str, container: &str) -> Option<String> {
+    pub fn cpuset_mems(&self, pod: &str, container: &str) -> Option<String> {
         let assignments = self.assignments.lock();
         let nodes = assignments.get(pod)?.get(container)?.nodes;
-        Some(topology::list(&node_ids(nodes).collect()))
+        Some(topology::format_list(&node_ids(nodes).collect()))
     }
 
     /// A container's assignment, for the PodResources API.
@@ -215,41 +213,38 @@ impl MemoryManager {
     pub fn allocatable(&self) -> Vec<ContainerMemory> {
         self.nodes
             .iter()
-            .flat_map(|(node, amounts)| container_memory(bit(*node), amounts))
+            .flat_map(|(node, amounts)| container_memory(node_mask(*node), amounts))
             .collect()
     }
 
     /// Releases the assignments of a terminated pod.
     pub fn release(&self, pod: &str) {
-        self.keep(|other| other != pod);
+        self.retain_pods(|other| other != pod);
     }
 
     /// Releases the assignments of all pods for which `is_kept` returns false.
-    #[deprecated(note = "keep=>retain_pods")]
-    pub fn keep(&self, is_kept: impl Fn(&str) -> bool) {
+    pub fn retain_pods(&self, is_kept: impl Fn(&str) -> bool) {
         let mut assignments = self.assignments.lock();
         let before = assignments.len();
         assignments.retain(|pod, _| is_kept(pod));
         if assignments.len() != before {
-            self.record(&assignments);
+            self.write_checkpoint(&assignments);
         }
     }
 
     /// Whether a pod has pinned memory.
-    #[deprecated(note = "has=>has_assignment")]
-    pub fn has(&self, pod: &str) -> bool {
+    pub fn has_assignment(&self, pod: &str) -> bool {
         self.assignments.lock().contains_key(pod)
     }
 
-    #[deprecated(note = "record=>write_checkpoint")]
-    fn record(&self, assignments: &Assignments) {
+    fn write_checkpoint(&self, assignments: &Assignments) {
         if let Err(error) = disk::replace(&self.file, assignments) {
             tracing::error!(%error, "cannot save the memory assignments");
         }
     }
 }
 
-fn container_memory(nodes: Nodes, amounts: &Amounts) -> Vec<ContainerMemory> {
+fn container_memory(nodes: NumaMask, amounts: &Amounts) -> Vec<ContainerMemory> {
     let nodes: Vec<_> = node_ids(nodes).map(|node| NumaNode { id: node.into() }).collect();
     let convert = |(resource, bytes): (&String, &u64)| ContainerMemory {
         memory_type: resource.clone(),
@@ -286,7 +281,7 @@ mod tests {
             let pod = pod(uid, amount);
             memory
                 .allocate(&pod, &model::containers(&pod)[0], affinity)
-                .map(|()| memory.of(uid, "a").unwrap())
+                .map(|()| memory.cpuset_mems(uid, "a").unwrap())
         };
         assert_eq!(allocate("1", "5Mi", None).unwrap(), "0");
         assert_eq!(
@@ -314,14 +309,14 @@ mod tests {
         assert!(allocate("6", "3Mi", None).is_err());
         let next = MemoryManager::new(root.path(), &machine, Some(&reserved));
         assert_eq!(
-            (next.of("4", "a").as_deref(), next.allocated_to("4", "a")[0].size),
+            (next.cpuset_mems("4", "a").as_deref(), next.allocated_to("4", "a")[0].size),
             (Some("1-2"), 12 << 20)
         );
         assert_eq!(next.allocatable()[0].size, 6 << 20);
         let free = MemoryManager::new(root.path(), &machine, None);
         let pod = pod("7", "1Mi");
         assert!(
-            free.wanted(&pod, model::containers(&pod).iter()).is_empty(),
+            free.requested_memory(&pod, model::containers(&pod).iter()).is_empty(),
             "the memory manager is disabled"
         );
     }

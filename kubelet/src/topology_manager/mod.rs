@@ -20,13 +20,12 @@ use tokio::sync::{Mutex, MutexGuard};
 use self::numa::Node;
 
 /// A bitmask of NUMA nodes.
-#[deprecated(note = "Nodes=>NumaMask")]
-pub type Nodes = u64;
+pub type NumaMask = u64;
 
 /// A set of NUMA nodes that has enough of a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hint {
-    pub nodes: Nodes,
+    pub nodes: NumaMask,
     /// Whether the set is of minimal size.
     pub is_preferred: bool,
 }
@@ -35,23 +34,22 @@ pub struct Hint {
 pub type Hints = Vec<Hint>;
 
 /// The bitmask of a single NUMA node.
-#[deprecated(note = "bit=>node_mask")]
-pub fn bit(node: u32) -> Nodes {
+pub fn node_mask(node: u32) -> NumaMask {
     1_u64.checked_shl(node).unwrap_or(0)
 }
 
 /// The IDs of the NUMA nodes in a bitmask.
-pub fn node_ids(nodes: Nodes) -> impl Iterator<Item = u32> {
-    (0..Nodes::BITS).filter(move |node| nodes & bit(*node) != 0)
+pub fn node_ids(nodes: NumaMask) -> impl Iterator<Item = u32> {
+    (0..NumaMask::BITS).filter(move |node| nodes & node_mask(*node) != 0)
 }
 
 /// Computes the hints for `amount`. `capacity` and `free` return the total and the available amount
 /// of a set of NUMA nodes.
 pub fn hints(
-    nodes: Nodes,
+    nodes: NumaMask,
     amount: u64,
-    capacity: impl Fn(Nodes) -> u64,
-    free: impl Fn(Nodes) -> u64,
+    capacity: impl Fn(NumaMask) -> u64,
+    free: impl Fn(NumaMask) -> u64,
 ) -> Hints {
     let first = Some(nodes).filter(|nodes| *nodes != 0);
     let combinations =
@@ -96,14 +94,12 @@ pub enum Policy {
     /// idle machine.
     Restricted,
     /// Requires a single NUMA node.
-    #[deprecated(note = "SingleNode=>SingleNumaNode")]
-    SingleNode,
+    SingleNumaNode,
 }
 
 /// The topology manager's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Rules=>Config")]
-pub struct Rules {
+pub struct Config {
     pub policy: Policy,
     /// Whether the scope of alignment is the pod instead of each container.
     pub is_pod_scope: bool,
@@ -114,7 +110,7 @@ pub struct Rules {
     pub nodes_max: usize,
 }
 
-impl Default for Rules {
+impl Default for Config {
     fn default() -> Self {
         Self { policy: Policy::None, is_pod_scope: false, prefers_closest: false, nodes_max: 8 }
     }
@@ -122,35 +118,33 @@ impl Default for Rules {
 
 /// Chooses NUMA nodes for containers.
 pub struct TopologyManager {
-    #[deprecated(note = "rules=>config")]
-    pub rules: Rules,
-    #[deprecated(note = "machine=>numa_nodes")]
-    machine: Vec<Node>,
+    pub config: Config,
+    numa_nodes: Vec<Node>,
     admission: Mutex<()>,
 }
 
 impl TopologyManager {
     /// Fails if a policy is set and the machine has more than `rules.nodes_max` NUMA nodes.
-    pub fn new(rules: Rules, machine: Vec<Node>) -> anyhow::Result<Self> {
+    pub fn new(rules: Config, machine: Vec<Node>) -> anyhow::Result<Self> {
         if rules.policy != Policy::None && machine.len() > rules.nodes_max {
             bail!("unsupported on machines with more than {} NUMA Nodes", rules.nodes_max);
         }
-        Ok(Self { rules, machine, admission: Mutex::default() })
+        Ok(Self { config: rules, numa_nodes: machine, admission: Mutex::default() })
     }
 
     /// Acquires the lock that serializes admission. Under the `None` policy, no lock is taken.
     pub async fn admission_lock(&self) -> Option<MutexGuard<'_, ()>> {
-        if self.rules.policy == Policy::None { None } else { Some(self.admission.lock().await) }
+        if self.config.policy == Policy::None { None } else { Some(self.admission.lock().await) }
     }
 
     /// Merges the hints of all resources into one set of NUMA nodes; `None` if there is no
     /// affinity.
-    pub fn merge_hints(&self, all_hints: &[Hints]) -> Result<Option<Nodes>, AdmissionError> {
-        let is_single = self.rules.policy == Policy::SingleNode;
-        if self.rules.policy == Policy::None || all_hints.is_empty() {
+    pub fn merge_hints(&self, all_hints: &[Hints]) -> Result<Option<NumaMask>, AdmissionError> {
+        let is_single = self.config.policy == Policy::SingleNumaNode;
+        if self.config.policy == Policy::None || all_hints.is_empty() {
             return Ok(None);
         }
-        let best = |hints: &Hints| -> BTreeSet<Nodes> {
+        let best = |hints: &Hints| -> BTreeSet<NumaMask> {
             let best = hints
                 .iter()
                 .filter(|hint| hint.is_preferred && (!is_single || hint.nodes.count_ones() == 1));
@@ -162,7 +156,7 @@ impl TopologyManager {
             .reduce(|merged, preferred| &merged & &preferred)
             .unwrap_or_default();
         match common.into_iter().min_by_key(|nodes| self.sort_key(*nodes)) {
-            None if self.rules.policy != Policy::BestEffort => Err(AdmissionError {
+            None if self.config.policy != Policy::BestEffort => Err(AdmissionError {
                 reason: "TopologyAffinityError",
                 message: "Resources cannot be allocated with Topology locality".to_owned(),
             }),
@@ -173,11 +167,11 @@ impl TopologyManager {
 
     /// The best-effort fallback when no preferred set is common to all hints. Picks a set whose
     /// size is close to the number of NUMA nodes that the most demanding resource needs.
-    fn best_effort_affinity(&self, all_hints: &[Hints]) -> Option<Nodes> {
+    fn best_effort_affinity(&self, all_hints: &[Hints]) -> Option<NumaMask> {
         let all_hints = || all_hints.iter().filter(|hints| !hints.is_empty());
         let min_size = |hints: &Hints| hints.iter().map(|hint| hint.nodes.count_ones()).min();
         let requested = all_hints().filter_map(min_size).max()?;
-        let merged = all_hints().fold(BTreeSet::from([Nodes::MAX]), |merged, hints| {
+        let merged = all_hints().fold(BTreeSet::from([NumaMask::MAX]), |merged, hints| {
             let shared =
                 merged.iter().flat_map(|mask| hints.iter().map(move |hint| mask & hint.nodes));
             shared.filter(|nodes| *nodes != 0).collect()
@@ -189,9 +183,10 @@ impl TopologyManager {
     }
 
     /// Sort key of a set: fewest NUMA nodes, then smallest distances, then lowest IDs.
-    fn sort_key(&self, nodes: Nodes) -> (u32, u64, Nodes) {
-        let applies = self.rules.prefers_closest && self.rules.policy != Policy::SingleNode;
-        let selected = || self.machine.iter().filter(|node| applies && nodes & bit(node.id) != 0);
+    fn sort_key(&self, nodes: NumaMask) -> (u32, u64, NumaMask) {
+        let applies = self.config.prefers_closest && self.config.policy != Policy::SingleNumaNode;
+        let selected =
+            || self.numa_nodes.iter().filter(|node| applies && nodes & node_mask(node.id) != 0);
         let distance =
             |from: &Node| -> u64 { selected().filter_map(|to| from.distances.get(&to.id)).sum() };
         (nodes.count_ones(), selected().map(distance).sum(), nodes)
@@ -223,7 +218,7 @@ mod tests {
         };
         let node = |id| Node { id, distances: distances(id), ..Node::default() };
         TopologyManager::new(
-            Rules { policy, prefers_closest, ..Rules::default() },
+            Config { policy, prefers_closest, ..Config::default() },
             (0..4).map(node).collect(),
         )
         .unwrap()
@@ -232,10 +227,10 @@ mod tests {
     /// Builds hints for `amount`, where every NUMA node has capacity `all` and node `i` has
     /// `free[i]` available.
     fn hints_for(amount: u64, all: u64, free: [u64; 4]) -> Hints {
-        let count = |nodes: Nodes, has: [u64; 4]| -> u64 {
+        let count = |nodes: NumaMask, has: [u64; 4]| -> u64 {
             (0..)
                 .zip(has)
-                .filter(|(node, _)| nodes & bit(*node) != 0)
+                .filter(|(node, _)| nodes & node_mask(*node) != 0)
                 .map(|(_, amount)| amount)
                 .sum()
         };
@@ -246,7 +241,7 @@ mod tests {
     fn resources_that_fit_one_numa_node_are_aligned_on_it() {
         let cpus = hints_for(2, 4, [1, 2, 4, 4]);
         let devices = hints_for(1, 1, [1, 0, 1, 1]);
-        for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNode] {
+        for policy in [Policy::BestEffort, Policy::Restricted, Policy::SingleNumaNode] {
             assert_eq!(
                 manager(policy, false).merge_hints(&[cpus.clone(), devices.clone()]),
                 Ok(Some(0b100)),
@@ -255,7 +250,7 @@ mod tests {
         }
         assert_eq!(manager(Policy::None, false).merge_hints(&[cpus]), Ok(None));
         assert_eq!(
-            manager(Policy::SingleNode, false).merge_hints(&[]),
+            manager(Policy::SingleNumaNode, false).merge_hints(&[]),
             Ok(None),
             "without hints there is no NUMA affinity"
         );
@@ -264,7 +259,7 @@ mod tests {
     #[test]
     fn unalignable_resources_are_rejected_by_strict_policies() {
         let apart = [hints_for(2, 4, [4, 0, 0, 0]), hints_for(1, 1, [0, 1, 0, 0])];
-        for policy in [Policy::Restricted, Policy::SingleNode] {
+        for policy in [Policy::Restricted, Policy::SingleNumaNode] {
             assert_eq!(
                 manager(policy, false).merge_hints(&apart).unwrap_err().reason,
                 "TopologyAffinityError",
@@ -279,7 +274,7 @@ mod tests {
             Ok(Some(0b11)),
             "the request exceeds one NUMA node's capacity"
         );
-        assert!(manager(Policy::SingleNode, false).merge_hints(&wide).is_err());
+        assert!(manager(Policy::SingleNumaNode, false).merge_hints(&wide).is_err());
         assert_eq!(
             manager(Policy::Restricted, true).merge_hints(&wide),
             Ok(Some(0b110)),
@@ -290,9 +285,9 @@ mod tests {
     #[test]
     fn too_many_numa_nodes_are_rejected_unless_policy_is_none() {
         let machine = || (0..9).map(|id| Node { id, ..Node::default() }).collect();
-        assert!(TopologyManager::new(Rules::default(), machine()).is_ok());
-        let rules = Rules { policy: Policy::BestEffort, ..Rules::default() };
+        assert!(TopologyManager::new(Config::default(), machine()).is_ok());
+        let rules = Config { policy: Policy::BestEffort, ..Config::default() };
         assert!(TopologyManager::new(rules, machine()).is_err());
-        assert!(TopologyManager::new(Rules { nodes_max: 9, ..rules }, machine()).is_ok());
+        assert!(TopologyManager::new(Config { nodes_max: 9, ..rules }, machine()).is_ok());
     }
 }

@@ -68,7 +68,7 @@ fn huge_pages(directory: &Path) -> Amounts {
             .parse::<u64>()
             .ok()?;
         let resource =
-            format!("hugepages-{}", Quantity::from_whole(i64::try_from(bytes).ok()?).to_binary());
+            format!("hugepages-{}", Quantity::from_integer(i64::try_from(bytes).ok()?).to_binary());
         Some((resource, bytes.saturating_mul(pages)))
     };
     sizes.filter_map(amount).collect()

@@ -96,7 +96,7 @@ fn normalize(path: &str) -> io::Result<String> {
 }
 
 fn file_mode(entry: &Entry, group: Option<u32>) -> u32 {
-    group.map_or(entry.mode, |_| ownership::mode(entry.mode, false, true))
+    group.map_or(entry.mode, |_| ownership::with_group_bits(entry.mode, false, true))
 }
 
 fn is_current(directory: &Path, entries: &Entries, group: Option<u32>) -> bool {

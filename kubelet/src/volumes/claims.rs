@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, V
 use kontiki_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use kontiki_client::Client;
 
-use super::{Access, Step, VolumeError, is_always_read_only, nfs::Export, node};
+use super::{Step, VolumeContext, VolumeError, is_always_read_only, nfs::Export, node};
 use crate::{
-    csi::{PendingExpansion, VolumeSpec, growth},
+    csi::{PendingExpansion, VolumeSpec, pending_expansion_of},
     pods::model,
 };
 
@@ -23,11 +23,9 @@ pub enum VolumeSource {
     /// A path on the node.
     Node(NodeVolume),
     /// A CSI driver.
-    #[deprecated(note = "Driver=>Csi")]
-    Driver(Box<VolumeSpec>),
+    Csi(Box<VolumeSpec>),
     /// An NFS export.
-    #[deprecated(note = "Server=>Nfs")]
-    Server(Export),
+    Nfs(Export),
 }
 
 impl VolumeSource {
@@ -35,8 +33,8 @@ impl VolumeSource {
     pub fn storage_id(&self) -> String {
         match self {
             Self::Node(volume) => format!("path:{}", volume.path.trim_end_matches('/')),
-            Self::Driver(volume) => format!("csi:{}/{}", volume.driver, volume.handle),
-            Self::Server(export) => format!("nfs:{}", export.source),
+            Self::Csi(volume) => format!("csi:{}/{}", volume.driver, volume.handle),
+            Self::Nfs(export) => format!("nfs:{}", export.source),
         }
     }
 }
@@ -48,16 +46,13 @@ pub struct NodeVolume {
     pub name: String,
     pub path: String,
     /// The `hostPath` type; empty if unset.
-    #[deprecated(note = "kind=>host_path_type")]
-    pub kind: String,
+    pub host_path_type: String,
     pub read_only: bool,
     /// The `fsType` for formatting an empty device. Set only for `local` volumes in Filesystem
     /// mode.
-    #[deprecated(note = "file_system=>fs_type")]
-    pub file_system: Option<String>,
+    pub fs_type: Option<String>,
     /// The pending expansion of a `local` volume's PVC.
-    #[deprecated(note = "growth=>pending_expansion")]
-    pub growth: Option<PendingExpansion>,
+    pub pending_expansion: Option<PendingExpansion>,
 }
 
 /// The name of a volume's PVC. For an ephemeral volume it is `<pod>-<volume>`.
@@ -113,7 +108,7 @@ fn volume_mode_mismatch(pod: &Pod, name: &str, mode: &str) -> Option<String> {
 
 /// Sets up the volume of a PVC, and returns its path and the identifier of its storage.
 pub async fn set_up(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     volume: &Volume,
     claim: &str,
@@ -121,22 +116,25 @@ pub async fn set_up(
 ) -> Result<(PathBuf, String), VolumeError> {
     let found =
         resolve_source(access.client, pod, volume, claim, is_always_read_only(volume)).await;
-    let source = found.map_err(|error| Step::Find.failed(error))?;
+    let source = found.map_err(|error| Step::Resolve.failed(error))?;
     let path = match &source {
-        VolumeSource::Driver(csi_spec) => {
+        VolumeSource::Csi(csi_spec) => {
             let mounted = access.csi.mount(access, pod, csi_spec, directory).await;
-            mounted.map_err(|volume_error| volume_error.of(&csi_spec.name, csi_spec.is_block))?
+            mounted.map_err(|volume_error| {
+                volume_error.for_volume(&csi_spec.name, csi_spec.is_block)
+            })?
         }
-        VolumeSource::Server(export) => export
+        VolumeSource::Nfs(export) => export
             .set_up(directory)
             .await
-            .map_err(|error| VolumeError::from(error).of(&export.name, false))?,
+            .map_err(|error| VolumeError::from(error).for_volume(&export.name, false))?,
         VolumeSource::Node(found) => {
             let result =
                 node::set_up(pod, &volume.name, found, directory, access.is_refresh, access.client)
                     .await;
-            result
-                .map_err(|volume_error| volume_error.of(&found.name, found.kind == BLOCK_DEVICE))?
+            result.map_err(|volume_error| {
+                volume_error.for_volume(&found.name, found.host_path_type == BLOCK_DEVICE)
+            })?
         }
     };
     Ok((path, source.storage_id()))
@@ -185,10 +183,10 @@ async fn resolve_source(
     if let Some(mismatch) = volume_mode_mismatch(pod, &pod_volume.name, mode) {
         bail!(mismatch);
     }
-    let expansion = growth(&found, &volume, read_only);
+    let expansion = pending_expansion_of(&found, &volume, read_only);
     match VolumeSpec::persistent(&volume, read_only) {
         Some(csi_spec) => {
-            Ok(VolumeSource::Driver(Box::new(VolumeSpec { growth: expansion, ..csi_spec })))
+            Ok(VolumeSource::Csi(Box::new(VolumeSpec { pending_expansion: expansion, ..csi_spec })))
         }
         None => in_tree_source(&volume, expansion, read_only),
     }
@@ -210,15 +208,15 @@ fn in_tree_source(
         return Ok(VolumeSource::Node(NodeVolume {
             name,
             path,
-            kind,
+            host_path_type: kind,
             read_only,
-            file_system: None,
-            growth: None,
+            fs_type: None,
+            pending_expansion: None,
         }));
     }
     let is_block = spec.volume_mode.as_deref() == Some("Block");
     if let Some(export) = Export::persistent(volume, is_mounted_read_only).filter(|_| !is_block) {
-        return Ok(VolumeSource::Server(export));
+        return Ok(VolumeSource::Nfs(export));
     }
     if let Some(local) = &spec.local {
         let kind = if is_block { BLOCK_DEVICE } else { "Directory" }.to_owned();
@@ -226,10 +224,10 @@ fn in_tree_source(
         return Ok(VolumeSource::Node(NodeVolume {
             name,
             path: local.path.clone(),
-            kind,
+            host_path_type: kind,
             read_only,
-            file_system,
-            growth: expansion,
+            fs_type: file_system,
+            pending_expansion: expansion,
         }));
     }
     Err(anyhow!("no volume plugin matched"))
@@ -334,10 +332,10 @@ mod tests {
                 VolumeSource::Node(NodeVolume {
                     name: "v".to_owned(),
                     path,
-                    kind,
+                    host_path_type: kind,
                     read_only: true,
-                    file_system,
-                    growth: None
+                    fs_type: file_system,
+                    pending_expansion: None
                 })
             );
         };
@@ -357,7 +355,7 @@ mod tests {
         let shared = json!({"nfs": {"server": "s", "path": "/"}});
         assert!(matches!(
             in_tree_source(&volume(shared.clone()), None, true),
-            Ok(VolumeSource::Server(_))
+            Ok(VolumeSource::Nfs(_))
         ));
         let mut device = shared;
         device["volumeMode"] = json!("Block");

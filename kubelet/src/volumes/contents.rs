@@ -10,13 +10,13 @@ use k8s_openapi::api::core::v1::{
 use kontiki_api::resources::{CONFIG_MAPS, ResourceKey, SECRETS};
 
 use super::{
-    Access,
+    VolumeContext,
     atomic::{Entries, Entry},
     ownership,
     tokens::token,
 };
 use crate::pods::{
-    downward::{amount, field_value},
+    downward::{field_value, resource_value},
     environment::Sources,
     model,
 };
@@ -29,8 +29,7 @@ fn mode(explicit: Option<i32>, default: Option<i32>) -> u32 {
 
 /// The plugin name in the directory path of a volume that the kubelet populates; `None` for other
 /// volumes.
-#[deprecated(note = "kind=>plugin_name")]
-pub fn kind(volume: &Volume) -> Option<&'static str> {
+pub fn plugin_name(volume: &Volume) -> Option<&'static str> {
     match volume {
         Volume { config_map: Some(_), .. } => Some("configmap"),
         Volume { secret: Some(_), .. } => Some("secret"),
@@ -42,13 +41,13 @@ pub fn kind(volume: &Volume) -> Option<&'static str> {
 
 /// Computes the files of a ConfigMap, Secret, downward API or projected volume.
 pub async fn files(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     volume: &Volume,
     sources: &Sources,
 ) -> Result<Entries> {
     if let Some(source) = &volume.config_map {
-        let keys = Keys {
+        let keys = KeySelection {
             items: source.items.as_deref(),
             mode: source.default_mode,
             optional: source.optional == Some(true),
@@ -57,7 +56,7 @@ pub async fn files(
     }
     if let Some(source) = &volume.secret {
         let name = source.secret_name.as_deref().unwrap_or_default();
-        let keys = Keys {
+        let keys = KeySelection {
             items: source.items.as_deref(),
             mode: source.default_mode,
             optional: source.optional == Some(true),
@@ -89,19 +88,18 @@ pub async fn files(
     Ok(entries)
 }
 
-#[deprecated(note = "Keys=>KeySelection")]
-struct Keys<'a> {
+struct KeySelection<'a> {
     items: Option<&'a [KeyToPath]>,
     mode: Option<i32>,
     optional: bool,
 }
 
 async fn object_files(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     kind: ResourceKey,
     name: &str,
-    keys: Keys<'_>,
+    keys: KeySelection<'_>,
 ) -> Result<Entries> {
     let kind_name = if kind == SECRETS { "secret" } else { "configmap" };
     let reference = (kind, model::namespace(pod).to_owned(), name.to_owned());
@@ -152,7 +150,7 @@ fn downward_api_files(
             let container = model::container(pod, name)
                 .with_context(|| format!("container {name} not found"))?;
             let divisor = resource.divisor.as_ref().map(|divisor| divisor.0.as_str());
-            amount(&container, &resource.resource, divisor, &sources.allocatable)?
+            resource_value(&container, &resource.resource, divisor, &sources.allocatable)?
         } else {
             String::new()
         };
@@ -165,14 +163,14 @@ fn downward_api_files(
 }
 
 async fn projection_files(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     projection: &VolumeProjection,
     default: Option<i32>,
     sources: &Sources,
 ) -> Result<Entries> {
     if let Some(source) = &projection.config_map {
-        let keys = Keys {
+        let keys = KeySelection {
             items: source.items.as_deref(),
             mode: default,
             optional: source.optional == Some(true),
@@ -180,7 +178,7 @@ async fn projection_files(
         return object_files(access, pod, CONFIG_MAPS, &source.name, keys).await;
     }
     if let Some(source) = &projection.secret {
-        let keys = Keys {
+        let keys = KeySelection {
             items: source.items.as_deref(),
             mode: default,
             optional: source.optional == Some(true),
@@ -217,7 +215,7 @@ async fn projection_files(
 /// A token file, readable only by the pod's `runAsUser` and `fsGroup` if either is set.
 fn token_file(pod: &Pod, contents: Vec<u8>, default: Option<i32>) -> Entry {
     let owner = common_run_as_user(pod);
-    let is_restricted = owner.is_some() || ownership::group(pod).is_some();
+    let is_restricted = owner.is_some() || ownership::pod_fs_group(pod).is_some();
     Entry { contents, mode: if is_restricted { 0o600 } else { mode(None, default) }, owner }
 }
 

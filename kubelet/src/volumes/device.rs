@@ -76,8 +76,7 @@ fn format_and_mount_blocking(
 }
 
 /// Expands the mounted file system to the size of its device.
-#[deprecated(note = "grow=>expand")]
-pub async fn grow(device: PathBuf, mounted_at: PathBuf) -> Result<()> {
+pub async fn expand(device: PathBuf, mounted_at: PathBuf) -> Result<()> {
     let resized = tokio::task::spawn_blocking(move || expand_blocking(&device, &mounted_at));
     resized.await?
 }

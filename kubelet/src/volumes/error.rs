@@ -13,16 +13,13 @@ pub struct VolumeEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Resolving the PVC and PV.
-    #[deprecated(note = "Find=>Resolve")]
-    Find,
+    Resolve,
     /// Waiting for the volume to be attached to the node.
     Attach,
     /// Waiting for the driver's attach result (`WaitForAttach`).
-    #[deprecated(note = "Confirm=>WaitForAttach")]
-    Confirm,
+    WaitForAttach,
     /// Inspecting the source path.
-    #[deprecated(note = "Open=>NewMounter")]
-    Open,
+    NewMounter,
     /// Staging the volume on the node.
     Stage,
     /// Publishing the volume to the pod.
@@ -65,8 +62,7 @@ impl Step {
 impl VolumeError {
     /// Attributes the error to a PersistentVolume.
     #[must_use]
-    #[deprecated(note = "of=>for_volume")]
-    pub fn of(self, volume: &str, is_block: bool) -> Self {
+    pub fn for_volume(self, volume: &str, is_block: bool) -> Self {
         Self { volume: Some(volume.to_owned()), is_block, ..self }
     }
 
@@ -78,7 +74,7 @@ impl VolumeError {
              volumes="
         );
         let (mount_text, map_text) = match self.step {
-            Step::Find => {
+            Step::Resolve => {
                 return VolumeEvent {
                     reason: "FailedMount",
                     message: format!(
@@ -94,8 +90,10 @@ impl VolumeError {
                     ),
                 };
             }
-            Step::Confirm => ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed"),
-            Step::Open => (
+            Step::WaitForAttach => {
+                ("MountVolume.WaitForAttach failed", "MapVolume.WaitForAttach failed")
+            }
+            Step::NewMounter => (
                 "MountVolume.NewMounter initialization failed",
                 "MapVolume.EvalHostSymlinks failed",
             ),
@@ -133,24 +131,24 @@ mod tests {
         let cause = || anyhow::anyhow!("why");
         check(cause().into(), "FailedMount", "MountVolume.SetUp failed for volume \"data\" : why");
         check(
-            Step::Stage.failed(cause()).of("pv", false),
+            Step::Stage.failed(cause()).for_volume("pv", false),
             "FailedMount",
             "MountVolume.MountDevice failed for volume \"pv\" : why",
         );
         check(
-            Step::Stage.failed(cause()).of("pv", true),
+            Step::Stage.failed(cause()).for_volume("pv", true),
             "FailedMapVolume",
             "MapVolume.SetUpDevice failed for volume \"pv\" : why",
         );
         let waited =
             "Unable to attach or mount volumes: unmounted volumes=[data], unattached volumes=";
         check(
-            Step::Find.failed(cause()),
+            Step::Resolve.failed(cause()),
             "FailedMount",
             &format!("{waited}[], failed to process volumes=[data]: why"),
         );
         check(
-            Step::Attach.failed(cause()).of("pv", true),
+            Step::Attach.failed(cause()).for_volume("pv", true),
             "FailedMount",
             &format!("{waited}[data], failed to process volumes=[]: why"),
         );

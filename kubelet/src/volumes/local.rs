@@ -19,8 +19,7 @@ const DELETED: &str = ".deleted-";
 
 /// Creates a world-writable volume directory, as other local path provisioners do. An existing one
 /// is left unchanged.
-#[deprecated(note = "make=>create")]
-pub fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
+pub fn create(root: &Path, name: &str) -> io::Result<PathBuf> {
     let path = std::path::absolute(root)?.join(DIRECTORY).join(name);
     if !path.is_dir() {
         fs::create_dir_all(&path)?;
@@ -77,19 +76,19 @@ mod tests {
     #[test]
     fn directory_is_preserved_until_deleted() {
         let root = tempfile::tempdir().unwrap();
-        let path = make(root.path(), "pvc-1").unwrap();
+        let path = create(root.path(), "pvc-1").unwrap();
         assert!(
             path.is_absolute() && path.metadata().unwrap().permissions().mode() & 0o7777 == 0o777
         );
         fs::set_permissions(&path, fs::Permissions::from_mode(0o770)).unwrap();
         fs::write(path.join("file"), "x").unwrap();
-        assert_eq!(make(root.path(), "pvc-1").unwrap(), path);
+        assert_eq!(create(root.path(), "pvc-1").unwrap(), path);
         assert_eq!(
             path.metadata().unwrap().permissions().mode() & 0o7777,
             0o770,
             "the mode of an existing directory is preserved"
         );
-        let other = make(root.path(), "pvc-2").unwrap();
+        let other = create(root.path(), "pvc-2").unwrap();
         mark_deleted(root.path(), "pvc-1").unwrap();
         assert!(!path.exists() && other.exists());
         mark_deleted(root.path(), "pvc-1").unwrap();

@@ -23,17 +23,14 @@ pub struct ManagedDir {
     /// Whether the contents must never be written to disk.
     pub is_secret: bool,
     /// The `fsGroup` that owns the files.
-    #[deprecated(note = "group=>fs_group")]
-    pub group: Option<u32>,
+    pub fs_group: Option<u32>,
     /// Mount points of nested volumes, which cannot be created once the volume is mounted
     /// read-only.
-    #[deprecated(note = "inner=>nested_mount_points")]
-    pub inner: BTreeSet<PathBuf>,
+    pub nested_mount_points: BTreeSet<PathBuf>,
 }
 
 /// Replaces the directory's files with `entries`. Performs blocking I/O.
-#[deprecated(note = "fill=>populate")]
-pub fn fill(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
+pub fn populate(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
     let path = &directory.path;
     let parent = path.parent().unwrap_or(path);
     fs::create_dir_all(parent)?;
@@ -43,22 +40,21 @@ pub fn fill(directory: &ManagedDir, entries: &Entries) -> io::Result<()> {
     // Do not shadow a directory that a previous kubelet populated on disk: running containers use
     // it.
     if directory.is_secret && !atomic::is_populated(path) {
-        memory::make(path, 0o755, 0)?;
+        memory::mount_tmpfs(path, 0o755, 0)?;
     }
     for mount_point in directory
-        .inner
+        .nested_mount_points
         .iter()
         .map(|inner| path.join(inner))
         .filter(|mount_point| mount_point.symlink_metadata().is_err())
     {
         fs::create_dir_all(mount_point)?;
     }
-    atomic::write(path, entries, directory.group)
+    atomic::write(path, entries, directory.fs_group)
 }
 
 /// Returns the mount points of other volumes nested in `volume`, relative to its mount path.
-#[deprecated(note = "inner=>nested_mount_points")]
-pub fn inner(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
+pub fn nested_mount_points(pod: &Pod, volume: &str) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     let containers = model::containers(pod).iter().chain(model::init_containers(pod));
     let mounts = containers.map(|container| container.volume_mounts.as_deref());
@@ -117,8 +113,8 @@ mod tests {
             },
         ]);
         let pod: Pod = serde_json::from_value(json!({"spec": {"containers": containers}})).unwrap();
-        assert_eq!(inner(&pod, "v"), ["more", "other"].map(PathBuf::from).into());
-        assert_eq!(inner(&pod, "w"), ["x"].map(PathBuf::from).into());
+        assert_eq!(nested_mount_points(&pod, "v"), ["more", "other"].map(PathBuf::from).into());
+        assert_eq!(nested_mount_points(&pod, "w"), ["x"].map(PathBuf::from).into());
     }
 
     #[test]
@@ -128,8 +124,8 @@ mod tests {
         let directory = |name: &str, is_secret| ManagedDir {
             path: mount_point.path().join("kind").join(name),
             is_secret,
-            group: None,
-            inner: ["inner".into()].into(),
+            fs_group: None,
+            nested_mount_points: ["inner".into()].into(),
         };
         let files = |text: &str| {
             let entry = atomic::Entry { contents: text.into(), mode: 0o400, owner: None };
@@ -137,8 +133,8 @@ mod tests {
         };
         for (name, is_secret) in [("secret", true), ("open", false)] {
             let directory = directory(name, is_secret);
-            fill(&directory, &files("1")).unwrap();
-            fill(&directory, &files("2")).unwrap();
+            populate(&directory, &files("1")).unwrap();
+            populate(&directory, &files("2")).unwrap();
             assert_eq!(fs::read_to_string(directory.path.join("key")).unwrap(), "2");
             assert!(
                 memory::is_mounted(&directory.path) == is_secret
@@ -148,7 +144,7 @@ mod tests {
         // A previous kubelet wrote this volume to disk, and containers use it.
         let before = directory("before", true);
         atomic::write(&before.path, &files("1"), None).unwrap();
-        fill(&before, &files("2")).unwrap();
+        populate(&before, &files("2")).unwrap();
         assert!(
             !memory::is_mounted(&before.path)
                 && fs::read_to_string(before.path.join("key")).unwrap() == "2"

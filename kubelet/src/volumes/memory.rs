@@ -31,7 +31,7 @@ pub fn size_limit(pod: &Pod, source: &EmptyDirVolumeSource, sources: &Sources) -
         .size_limit
         .as_ref()
         .and_then(|limit| limit.0.parse::<Quantity>().ok())
-        .map(|limit| limit.whole());
+        .map(|limit| limit.value());
     let limits = [explicit, config::pod_resources(pod).memory_limit, sources.allocatable.memory()]
         .into_iter()
         .flatten();
@@ -44,8 +44,7 @@ pub fn size_limit(pod: &Pod, source: &EmptyDirVolumeSource, sources: &Sources) -
 
 /// Mounts a tmpfs at `target` unless it is a mount point. `limit` is in bytes; 0 uses the kernel's
 /// default. Shadows any files left on disk, as after a reboot.
-#[deprecated(note = "make=>mount_tmpfs")]
-pub fn make(target: &Path, mode: u32, limit: u64) -> io::Result<()> {
+pub fn mount_tmpfs(target: &Path, mode: u32, limit: u64) -> io::Result<()> {
     fs::create_dir_all(target)?;
     if is_mounted(target) {
         return Ok(());
@@ -130,11 +129,11 @@ mod tests {
         let target = directory.path().join("memory");
         fs::create_dir(&target).unwrap();
         fs::write(target.join("left"), "").unwrap();
-        make(&target, 0o1777, 1 << 20).unwrap();
+        mount_tmpfs(&target, 0o1777, 1 << 20).unwrap();
         assert!(is_mounted(&target) && !target.join("left").exists());
         assert_eq!(target.metadata().unwrap().mode() & 0o7777, 0o1777);
         fs::write(target.join("own"), "").unwrap();
-        make(&target, 0o1777, 1 << 20).unwrap();
+        mount_tmpfs(&target, 0o1777, 1 << 20).unwrap();
         assert!(target.join("own").exists(), "the tmpfs was mounted twice");
         super::super::remove(directory.path()).unwrap();
     }

@@ -45,7 +45,7 @@ use nix::mount::{MntFlags, umount2};
 pub use self::{
     claims::claim_name,
     error::{Step, VolumeError, VolumeEvent},
-    tokens::{Token, Tokens, token},
+    tokens::{Token, TokenCache, token},
 };
 use self::{host_path::host_path, nfs::Export};
 use crate::{
@@ -59,12 +59,11 @@ use crate::{
 const EMPTY_DIR: &str = "kubernetes.io~empty-dir";
 
 /// The clients and caches needed to set up volumes.
-#[deprecated(note = "Access=>VolumeContext")]
-pub struct Access<'a> {
+pub struct VolumeContext<'a> {
     pub client: &'a Client,
     /// Cache of ServiceAccount tokens.
-    pub tokens: &'a Tokens,
-    pub objects: &'a objects::Objects,
+    pub tokens: &'a TokenCache,
+    pub objects: &'a objects::ObjectCache,
     pub csi: &'a Csi,
     /// Whether this is a refresh for a running pod instead of the initial setup.
     pub is_refresh: bool,
@@ -79,8 +78,7 @@ pub type StorageIds = BTreeMap<String, String>;
 
 /// The result of setting up a pod's volumes.
 #[derive(Default)]
-#[deprecated(note = "Prepared=>PreparedVolumes")]
-pub struct Prepared {
+pub struct PreparedVolumes {
     pub directories: VolumePaths,
     pub storage: StorageIds,
     /// One event for each volume that is not set up.
@@ -98,13 +96,11 @@ pub struct ClaimMount {
     /// Set while a stats query is in flight, so that a hung file system is not queried again.
     pub is_query_in_flight: Arc<AtomicBool>,
     /// Fetches stats from the volume's CSI driver.
-    #[deprecated(note = "driver=>stats_cache")]
-    pub driver: Arc<StatsCache>,
+    pub stats_cache: Arc<StatsCache>,
 }
 
 /// The pod's mounted PVC volumes.
-#[deprecated(note = "claim_directories=>claim_mounts")]
-pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
+pub fn claim_mounts(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -> Vec<ClaimMount> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let directory = |volume: &Volume| {
         let claim = claims::claim_name(pod, volume)?;
@@ -115,7 +111,7 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
             claim,
             path,
             is_query_in_flight: Arc::default(),
-            driver,
+            stats_cache: driver,
         })
     };
     volumes.iter().filter_map(directory).collect()
@@ -124,11 +120,11 @@ pub fn claim_directories(pod: &Pod, directories: &VolumePaths, csi: &Arc<Csi>) -
 /// Sets up or refreshes a pod's volumes under `directory`. One failure does not block the other
 /// volumes.
 pub async fn prepare(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     directory: &Path,
     sources: &Sources,
-) -> Prepared {
+) -> PreparedVolumes {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     // Skip image volumes, which the runtime mounts, and volumes that no container uses.
     let used = used_volumes(pod);
@@ -139,7 +135,7 @@ pub async fn prepare(
         selected.map(|volume| prepare_volume(access, pod, volume, directory, sources)),
     )
     .await;
-    let mut prepared = Prepared::default();
+    let mut prepared = PreparedVolumes::default();
     for result in created {
         match result {
             Ok(PreparedVolume { name, path, storage_id }) => {
@@ -161,7 +157,7 @@ struct PreparedVolume {
 }
 
 async fn prepare_volume(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     volume: &Volume,
     directory: &Path,
@@ -177,15 +173,14 @@ async fn prepare_volume(
         }
     };
     if !access.is_refresh {
-        metrics::mounted(&plugin_name(volume), result.is_err(), started_at.elapsed());
+        metrics::record_volume_mount(&plugin_name(volume), result.is_err(), started_at.elapsed());
     }
     let (path, storage_id) = result.map_err(|error| error.event(&volume.name))?;
     Ok(PreparedVolume { name: volume.name.clone(), path, storage_id })
 }
 
 /// Names of the volumes that containers use but that are not set up yet.
-#[deprecated(note = "missing=>missing_volumes")]
-pub fn missing<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
+pub fn missing_volumes<'a>(pod: &'a Pod, directories: &VolumePaths) -> Vec<&'a str> {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let used = used_volumes(pod);
     // Image volumes are mounted later.
@@ -212,7 +207,7 @@ fn used_volumes(pod: &Pod) -> BTreeSet<&str> {
 
 /// Whether a volume is read-only regardless of the mount's `readOnly` field.
 pub fn is_always_read_only(volume: &Volume) -> bool {
-    let is_populated = contents::kind(volume).is_some();
+    let is_populated = contents::plugin_name(volume).is_some();
     let claim = volume.persistent_volume_claim.as_ref().and_then(|claim| claim.read_only);
     is_populated || claim.or(volume.csi.as_ref().and_then(|csi| csi.read_only)) == Some(true)
 }
@@ -237,7 +232,7 @@ pub fn plugin_name(volume: &Volume) -> Cow<'static, str> {
 
 /// Sets up a volume that is not a PVC.
 async fn set_up_inline(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     volume: &Volume,
     directory: &Path,
@@ -257,12 +252,12 @@ async fn set_up_inline(
         if !access.is_refresh {
             let page = huge_page_size(pod, empty.medium.as_deref().unwrap_or_default())?;
             let max_bytes = memory::size_limit(pod, empty, sources);
-            set_up_empty_dir(&path, empty, page, max_bytes, ownership::group(pod))?;
+            set_up_empty_dir(&path, empty, page, max_bytes, ownership::pod_fs_group(pod))?;
         }
         return Ok(path);
     }
-    let kind =
-        contents::kind(volume).context("this kind of volume is not supported on this node")?;
+    let kind = contents::plugin_name(volume)
+        .context("this kind of volume is not supported on this node")?;
     let path = directory.join(format!("kubernetes.io~{kind}")).join(&volume.name);
     let files = match contents::files(access, pod, volume, sources).await {
         Err(error) if !access.is_refresh && atomic::is_populated(&path) => {
@@ -278,28 +273,27 @@ async fn set_up_inline(
         files => files?,
     };
     let is_secret = matches!(kind, "secret" | "projected");
-    let inner = managed_dir::inner(pod, &volume.name);
+    let inner = managed_dir::nested_mount_points(pod, &volume.name);
     let target = managed_dir::ManagedDir {
         path: path.clone(),
         is_secret,
-        group: ownership::group(pod),
-        inner,
+        fs_group: ownership::pod_fs_group(pod),
+        nested_mount_points: inner,
     };
-    let written = tokio::task::spawn_blocking(move || managed_dir::fill(&target, &files)).await;
+    let written = tokio::task::spawn_blocking(move || managed_dir::populate(&target, &files)).await;
     written.map_err(anyhow::Error::from)??;
     Ok(path)
 }
 
 /// The pod's `fsGroup`.
-#[deprecated(note = "group=>pod_fs_group")]
-pub fn group(pod: &Pod) -> Option<u32> {
-    ownership::group(pod)
+pub fn pod_fs_group(pod: &Pod) -> Option<u32> {
+    ownership::pod_fs_group(pod)
 }
 
 /// Applies `fsGroup` ownership to a volume according to the pod's `fsGroupChangePolicy`.
 pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<()> {
     let target = path.to_owned();
-    let only_on_mismatch = ownership::only_on_mismatch(pod);
+    let only_on_mismatch = ownership::is_on_root_mismatch(pod);
     let applied =
         tokio::task::spawn_blocking(move || ownership::apply(&target, group, only_on_mismatch))
             .await;
@@ -310,10 +304,10 @@ pub async fn apply_fs_group(path: &Path, group: u32, pod: &Pod) -> Result<()> {
 /// size that the pod requests. `None` for other media.
 fn huge_page_size(pod: &Pod, medium: &str) -> Result<Option<u64>> {
     let Some(size) = medium.strip_prefix("HugePages") else { return Ok(None) };
-    let pages = config::pod_resources(pod).pages;
+    let pages = config::pod_resources(pod).huge_pages;
     let explicit = size
         .strip_prefix('-')
-        .and_then(|size| u64::try_from(size.parse::<Quantity>().ok()?.whole()).ok());
+        .and_then(|size| u64::try_from(size.parse::<Quantity>().ok()?.value()).ok());
     let mut selected =
         pages.into_keys().filter(|size| explicit.is_none_or(|explicit| explicit == *size));
     match (selected.next(), selected.next()) {
@@ -338,7 +332,7 @@ fn set_up_empty_dir(
         return Ok(());
     }
     if is_in_memory {
-        memory::make(path, 0o1777, max_memory_bytes)?;
+        memory::mount_tmpfs(path, 0o1777, max_memory_bytes)?;
     } else if let Some(page) = page {
         memory::mount_hugetlbfs(path, page)?;
     } else {
@@ -373,7 +367,7 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
         directory => directory?,
     };
     // Outer mounts come first, and detaching one also detaches its submounts.
-    for target in mount_table::points_below(&directory)? {
+    for target in mount_table::mount_points_below(&directory)? {
         let is_sub_path = target.components().any(|name| name.as_os_str() == sub_path::DIRECTORY);
         // The mount may already have been detached with its parent.
         let _ = if is_sub_path {
@@ -387,8 +381,7 @@ pub fn remove(directory: &Path) -> std::io::Result<()> {
 
 /// Whether the pod has volumes that need refreshing, because they are backed by API objects or a
 /// CSI driver may need to republish them.
-#[deprecated(note = "changes=>needs_refresh")]
-pub fn changes(pod: &Pod) -> bool {
+pub fn needs_refresh(pod: &Pod) -> bool {
     let volumes = pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     volumes.iter().any(|volume| {
         let is_populated =
@@ -402,14 +395,13 @@ pub fn changes(pod: &Pod) -> bool {
 
 /// The directory of an emptyDir or kubelet-populated volume; `None` for other volumes.
 pub fn managed_directory(root: &Path, pod: &Pod, volume: &Volume) -> Option<PathBuf> {
-    let kind = contents::kind(volume).map(|kind| format!("kubernetes.io~{kind}"));
+    let kind = contents::plugin_name(volume).map(|kind| format!("kubernetes.io~{kind}"));
     let kind = kind.or_else(|| volume.empty_dir.is_some().then(|| EMPTY_DIR.to_owned()))?;
-    Some(folder(root, pod).join(kind).join(&volume.name))
+    Some(volumes_dir(root, pod).join(kind).join(&volume.name))
 }
 
 /// `<root>/pods/<uid>/volumes`.
-#[deprecated(note = "folder=>volumes_dir")]
-pub fn folder(root: &Path, pod: &Pod) -> PathBuf {
+pub fn volumes_dir(root: &Path, pod: &Pod) -> PathBuf {
     pod_dir(root, pod).join("volumes")
 }
 
@@ -482,12 +474,12 @@ mod tests {
     async fn empty_projected_source_is_ignored() {
         let root = tempfile::tempdir().unwrap();
         let client = testing::client(&[]);
-        let tokens = Tokens::default();
+        let tokens = TokenCache::default();
         let csi = Csi::without_drivers(&client, root.path());
-        let access = Access {
+        let access = VolumeContext {
             client: &client,
             tokens: &tokens,
-            objects: &objects::Objects::new(client.clone()),
+            objects: &objects::ObjectCache::new(client.clone()),
             csi: &csi,
             is_refresh: false,
         };
@@ -523,13 +515,13 @@ mod tests {
                 json!({"containers": [{"name": "a", "volumeMounts": mounts}], "volumes": volumes});
             serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
         };
-        let tokens = Tokens::default();
+        let tokens = TokenCache::default();
         let prepare = async |client: &Client, colour: &str, is_refresh| {
             let csi = Csi::without_drivers(client, root.path());
-            let access = Access {
+            let access = VolumeContext {
                 client,
                 tokens: &tokens,
-                objects: &objects::Objects::new(client.clone()),
+                objects: &objects::ObjectCache::new(client.clone()),
                 csi: &csi,
                 is_refresh,
             };
@@ -542,12 +534,12 @@ mod tests {
             "MountVolume.SetUp failed for volume \"gone\" : configmap \"c\" not found".to_owned();
         assert_eq!(errors, [VolumeEvent { reason: "FailedMount", message: expected }]);
         assert!(prepare(&there, "red", false).await.errors.is_empty());
-        let Prepared { directories, errors, .. } = prepare(&gone, "blue", true).await;
+        let PreparedVolumes { directories, errors, .. } = prepare(&gone, "blue", true).await;
         assert_eq!(
             (errors.len(), fs::read_to_string(directories["labels"].join("colour")).unwrap()),
             (1, "blue".to_owned())
         );
-        let Prepared { directories, errors, .. } = prepare(&gone, "blue", false).await;
+        let PreparedVolumes { directories, errors, .. } = prepare(&gone, "blue", false).await;
         assert_eq!(
             (errors.len(), fs::read_to_string(directories["gone"].join("key")).unwrap()),
             (0, "1".to_owned())

@@ -53,18 +53,18 @@ async fn set_up_path(
     is_refresh: bool,
 ) -> Result<PathBuf, VolumeError> {
     let source = PathBuf::from(&volume.path);
-    let path = match &volume.file_system {
+    let path = match &volume.fs_type {
         Some(_) if device::is_block_device(&source) => volumes.join(DIRECTORY).join(name),
         _ => source.clone(),
     };
     if is_refresh {
         return Ok(path);
     }
-    let Some(file_system) = &volume.file_system else {
-        return Ok(host_path(&volume.path, &volume.kind)?);
+    let Some(file_system) = &volume.fs_type else {
+        return Ok(host_path(&volume.path, &volume.host_path_type)?);
     };
     if path == source {
-        check_directory(&source).map_err(|error| Step::Open.failed(error))?;
+        check_directory(&source).map_err(|error| Step::NewMounter.failed(error))?;
     } else {
         device::format_and_mount(
             source.clone(),
@@ -76,7 +76,8 @@ async fn set_up_path(
     }
 
     if let Some(is_first) = mark_setup_started(volumes, name, &source)? {
-        if let Some(group) = ownership::group(pod).filter(|_| is_first && !volume.read_only) {
+        if let Some(group) = ownership::pod_fs_group(pod).filter(|_| is_first && !volume.read_only)
+        {
             apply_fs_group(&path, group, pod).await?;
         }
         mark_in_use(volumes, name)?;
@@ -99,13 +100,13 @@ fn check_directory(path: &Path) -> Result<()> {
 /// Completes a pending PVC expansion, resizing the file system of a device. Directories need no
 /// resizing.
 async fn expand(client: &Client, volume: &NodeVolume, mount_path: &Path) -> Result<()> {
-    let Some(expansion) = volume.growth.as_ref().filter(|_| !volume.read_only) else {
+    let Some(expansion) = volume.pending_expansion.as_ref().filter(|_| !volume.read_only) else {
         return Ok(());
     };
     let source = PathBuf::from(&volume.path);
-    if volume.file_system.is_some()
+    if volume.fs_type.is_some()
         && device::is_block_device(&source)
-        && let Err(error) = device::grow(source, mount_path.to_owned()).await
+        && let Err(error) = device::expand(source, mount_path.to_owned()).await
     {
         expansion.fail(client, &format!("{error:#}"), false).await?;
         return Err(error);
@@ -166,10 +167,10 @@ mod tests {
         let volume = |file_system: Option<&str>| NodeVolume {
             name: "pv".to_owned(),
             path: disk.to_string_lossy().into_owned(),
-            kind: "Directory".to_owned(),
+            host_path_type: "Directory".to_owned(),
             read_only: false,
-            file_system: file_system.map(str::to_owned),
-            growth: None,
+            fs_type: file_system.map(str::to_owned),
+            pending_expansion: None,
         };
         let volumes = |pod: &str| root.path().join("pods").join(pod).join("volumes");
         let mount_path = async |uid: &str, file_system| {

@@ -84,20 +84,23 @@ impl Drop for Watch {
 }
 
 /// The node's ConfigMap and Secret watches.
-#[deprecated(note = "Objects=>ObjectCache")]
-pub struct Objects {
+pub struct ObjectCache {
     client: Client,
     watches: Mutex<BTreeMap<Reference, Watch>>,
 }
 
-impl Objects {
+impl ObjectCache {
     pub fn new(client: Client) -> Self {
         Self { client, watches: Mutex::default() }
     }
 
     /// Replaces a pod's subscriptions with `references`, starting and stopping watches as needed.
-    #[deprecated(note = "follow=>subscribe")]
-    pub fn follow(&self, pod_uid: &str, references: &BTreeSet<Reference>, subscriber: &Subscriber) {
+    pub fn subscribe(
+        &self,
+        pod_uid: &str,
+        references: &BTreeSet<Reference>,
+        subscriber: &Subscriber,
+    ) {
         let mut watches = self.watches.lock();
         watches.retain(|reference, watch| {
             if !references.contains(reference) {
@@ -250,9 +253,9 @@ mod tests {
             })
         };
         let serving = |version| testing::client(&[(CONFIG_MAPS, "n", "c", object(version))]);
-        let mut objects = Objects::new(serving("1"));
+        let mut objects = ObjectCache::new(serving("1"));
         let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
-        objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
+        objects.subscribe("pod", &[reference.clone()].into(), &Subscriber::default());
         for (stored, watched, is_refresh, expected, why) in [
             ("1", "1", true, "1", "nothing is cached"),
             ("2", "1", true, "1", "no request is sent without an event"),
@@ -318,7 +321,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn refresh_fetches_contents_while_the_server_rejects_watches() {
         let server = Arc::new(Server::default());
-        let objects = Objects::new(Client::new(Arc::<Server>::clone(&server), "test"));
+        let objects = ObjectCache::new(Client::new(Arc::<Server>::clone(&server), "test"));
         let reference = (CONFIG_MAPS, "n".to_owned(), "c".to_owned());
         let refresh =
             async || objects.contents(&reference, true).await.unwrap().remove("key").unwrap();
@@ -327,7 +330,7 @@ mod tests {
                 .await
                 .unwrap()
         };
-        objects.follow("pod", &[reference.clone()].into(), &Subscriber::default());
+        objects.subscribe("pod", &[reference.clone()].into(), &Subscriber::default());
         next_watch().await;
         assert_eq!(refresh().await, b"0");
         *server.version.lock() = 1;

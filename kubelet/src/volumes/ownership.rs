@@ -27,23 +27,20 @@ const READABLE: u32 = 0o440;
 const DIRECTORY_BITS: u32 = 0o2110;
 
 /// The pod's `fsGroup`.
-#[deprecated(note = "group=>pod_fs_group")]
-pub fn group(pod: &Pod) -> Option<u32> {
+pub fn pod_fs_group(pod: &Pod) -> Option<u32> {
     let security = pod.spec.as_ref()?.security_context.as_ref()?;
     u32::try_from(security.fs_group?).ok()
 }
 
 /// Whether `fsGroupChangePolicy` is `OnRootMismatch`.
-#[deprecated(note = "only_on_mismatch=>is_on_root_mismatch")]
-pub fn only_on_mismatch(pod: &Pod) -> bool {
+pub fn is_on_root_mismatch(pod: &Pod) -> bool {
     let security = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
     security.and_then(|security| security.fs_group_change_policy.as_deref())
         == Some("OnRootMismatch")
 }
 
 /// Adds the `fsGroup` permission bits to a mode.
-#[deprecated(note = "mode=>with_group_bits")]
-pub fn mode(mode: u32, is_directory: bool, read_only: bool) -> u32 {
+pub fn with_group_bits(mode: u32, is_directory: bool, read_only: bool) -> u32 {
     mode | if read_only { READABLE } else { WRITABLE }
         | if is_directory { DIRECTORY_BITS } else { 0 }
 }
@@ -52,12 +49,12 @@ pub fn mode(mode: u32, is_directory: bool, read_only: bool) -> u32 {
 pub fn apply(path: &Path, group: u32, only_on_mismatch: bool) -> io::Result<()> {
     let path = &path.canonicalize()?;
     let metadata = path.metadata()?;
-    let expected_mode = mode(metadata.mode() & 0o7777, metadata.is_dir(), false);
+    let expected_mode = with_group_bits(metadata.mode() & 0o7777, metadata.is_dir(), false);
     if only_on_mismatch && metadata.gid() == group && metadata.mode() & 0o7777 == expected_mode {
         return Ok(());
     }
     if metadata.is_dir() {
-        walk::below(path, &mut |directory, name, _| {
+        walk::visit_post_order(path, &mut |directory, name, _| {
             apply_to_entry(directory, name, OFlags::NOFOLLOW, group)
         })?;
     }
@@ -93,7 +90,7 @@ fn set_group_and_mode(file: &OwnedFd, group: u32) -> io::Result<()> {
     if kind == FileType::Symlink {
         return Ok(());
     }
-    let mode = mode(stat.st_mode & 0o7777, kind == FileType::Directory, false);
+    let mode = with_group_bits(stat.st_mode & 0o7777, kind == FileType::Directory, false);
     fs::set_permissions(
         format!("/proc/self/fd/{}", file.as_raw_fd()),
         fs::Permissions::from_mode(mode),
@@ -107,10 +104,10 @@ mod tests {
 
     #[test]
     fn fs_group_adds_permission_bits() {
-        assert_eq!(mode(0o777, true, false), 0o2777);
-        assert_eq!(mode(0o755, true, false), 0o2775);
-        assert_eq!(mode(0o644, false, false), 0o664);
-        assert_eq!(mode(0o400, false, true), 0o440);
+        assert_eq!(with_group_bits(0o777, true, false), 0o2777);
+        assert_eq!(with_group_bits(0o755, true, false), 0o2775);
+        assert_eq!(with_group_bits(0o644, false, false), 0o664);
+        assert_eq!(with_group_bits(0o400, false, true), 0o440);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::Access;
+use super::VolumeContext;
 use crate::pods::model;
 
 /// Maximum age of a token before renewal, as in Kubernetes.
@@ -58,10 +58,9 @@ struct CachedToken {
 
 /// Caches tokens until they expire, keyed by pod, audience and requested lifetime.
 #[derive(Default)]
-#[deprecated(note = "Tokens=>TokenCache")]
-pub struct Tokens(Mutex<HashMap<String, CachedToken>>);
+pub struct TokenCache(Mutex<HashMap<String, CachedToken>>);
 
-impl Tokens {
+impl TokenCache {
     /// Makes every token due for renewal. Each stays in use until its renewal succeeds.
     pub fn renew_all(&self, now: Instant) {
         self.0.lock().values_mut().for_each(|cached| cached.renew_at = now);
@@ -104,7 +103,7 @@ impl Tokens {
 /// Returns a ServiceAccount token bound to the pod, renewing it when due. An empty audience means
 /// the API server.
 pub async fn token(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     audience: &str,
     seconds: Option<i64>,
@@ -136,7 +135,7 @@ pub async fn token(
 }
 
 async fn request_token(
-    access: &Access<'_>,
+    access: &VolumeContext<'_>,
     pod: &Pod,
     audiences: &[&str],
     seconds: i64,
@@ -196,7 +195,7 @@ mod tests {
         let (token, lifetime) =
             parse_response(serde_json::from_value(response).unwrap(), 86_400).unwrap();
         assert_eq!(parse_response(TokenResponse::default(), 600), None);
-        let tokens = Tokens::default();
+        let tokens = TokenCache::default();
         let started_at = Instant::now();
         tokens.insert("a".into(), token.clone(), lifetime, started_at);
         let after = |seconds| started_at + Duration::from_secs(seconds);
@@ -214,7 +213,7 @@ mod tests {
 
     #[test]
     fn forced_renewal_keeps_the_token_as_a_fallback() {
-        let tokens = Tokens::default();
+        let tokens = TokenCache::default();
         let now = Instant::now();
         tokens.insert("a".into(), Token { text: "t".into(), expires: String::new() }, MAX_AGE, now);
         assert!(tokens.fresh("a", now).is_some());

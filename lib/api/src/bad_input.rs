@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    decode::{self, Expected, FieldValidation},
+    decode::{self, ExpectedType, FieldValidation},
     managed::{self, FieldSet},
     patch::{self, PatchType},
     protobuf, quantity, registry,
@@ -88,10 +88,10 @@ proptest! {
 
     #[test]
     fn parsers_do_not_panic_on_arbitrary_input(text in "\\PC{0,80}", bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let expected = Expected::of(pods()).unwrap();
+        let expected = ExpectedType::for_resource(pods()).unwrap();
         let _ = LabelSelector::parse(&text);
         let _ = FieldSelector::parse(&text);
-        let _ = quantity::canonical(&text);
+        let _ = quantity::to_canonical_string(&text);
         let _ = protobuf::decode(&bytes);
         let _ = protobuf::decode(&[b"k8s\0", &bytes[..]].concat());
         let _ = decode::decode_delete_options(&bytes);
@@ -122,7 +122,7 @@ proptest! {
             "metadata": object["metadata"],
         });
         let type_ = pods().type_().unwrap();
-        let _ = decode::decode(object.to_string().as_bytes(), Expected::of(pods()).unwrap(), FieldValidation::Warn);
+        let _ = decode::decode(object.to_string().as_bytes(), ExpectedType::for_resource(pods()).unwrap(), FieldValidation::Warn);
         for (kind, body) in [
             (PatchType::Strategic, patch.to_string()),
             (PatchType::Merge, patch.to_string()),
@@ -138,7 +138,7 @@ proptest! {
 
     #[test]
     fn arbitrary_apply_configurations_do_not_panic(live in any_json(), config in any_json()) {
-        use crate::managed::{Application, OneVersion, Owned, Writer, apply};
+        use crate::managed::{ApplyParams, SingleVersion, ObjectSchema, Writer, apply};
         let pod = |value: &Value| json!({
             "kind": "Pod",
             "apiVersion": "v1",
@@ -149,9 +149,9 @@ proptest! {
         let config = pod(&config);
         let ignored = FieldSet::default();
         let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };
-        let request = Application { config: &config, writer, kind: "Pod", force: true, ignored: &ignored };
-        let object_schema = Owned::of(pods().type_().unwrap());
-        let _ = apply(&object_schema, &OneVersion(&object_schema), Some(&live), &request);
+        let request = ApplyParams { config: &config, writer, kind: "Pod", force: true, ignored: &ignored };
+        let object_schema = ObjectSchema::for_type(pods().type_().unwrap());
+        let _ = apply(&object_schema, &SingleVersion(&object_schema), Some(&live), &request);
     }
 }
 
@@ -172,7 +172,7 @@ const SCALING_CASES: [ScalingCase; 9] = [
     ("objects in objects", |depth| nested("{\"spec\":", "}", depth), decode_deeply_nested),
     ("objects in lists", |depth| nested("{\"a\":[", "]}", depth), decode_deeply_nested),
     ("many fields", many_fields, |body| {
-        let expected = Expected::of(pods()).unwrap();
+        let expected = ExpectedType::for_resource(pods()).unwrap();
         assert!(
             decode::decode(body, expected, FieldValidation::Warn).unwrap().warnings.len() <= 100
         );
@@ -194,23 +194,25 @@ const SCALING_CASES: [ScalingCase; 9] = [
         assert!(patched.object["metadata"]["labels"].get("a").is_none());
     }),
     ("many owners", many_managed_fields_entries, |body| {
-        let owned = managed::Owned::of(pods().type_().unwrap());
+        let owned = managed::ObjectSchema::for_type(pods().type_().unwrap());
         let mut pod = serde_json::from_slice::<Value>(body).unwrap();
-        managed::created(&owned, &mut pod, &FieldSet::default(), &WRITER);
+        managed::create(&owned, &mut pod, &FieldSet::default(), &WRITER);
         assert_eq!(pod["metadata"]["managedFields"].as_array().unwrap().len(), 10);
     }),
     ("many fields below a long name", long_name, |body| {
-        let owned = managed::Owned::of(pods().type_().unwrap());
+        let owned = managed::ObjectSchema::for_type(pods().type_().unwrap());
         let config = serde_json::from_slice::<Value>(body).unwrap();
         let ignored = &FieldSet::default();
-        let application = managed::Application {
+        let application = managed::ApplyParams {
             config: &config,
             writer: WRITER,
             kind: "Pod",
             force: false,
             ignored,
         };
-        assert!(managed::apply(&owned, &managed::OneVersion(&owned), None, &application).is_ok());
+        assert!(
+            managed::apply(&owned, &managed::SingleVersion(&owned), None, &application).is_ok()
+        );
     }),
 ];
 
@@ -283,7 +285,8 @@ fn nested_messages(depth: usize) -> Vec<u8> {
 
 fn decode_deeply_nested(body: &[u8]) {
     // The value of an unknown field is skipped, regardless of its depth.
-    if let Err(status) = decode::decode(body, Expected::of(pods()).unwrap(), FieldValidation::Warn)
+    if let Err(status) =
+        decode::decode(body, ExpectedType::for_resource(pods()).unwrap(), FieldValidation::Warn)
     {
         assert_eq!(status.code, 400);
     }

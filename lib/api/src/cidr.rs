@@ -21,8 +21,7 @@ const STRICT_ERRORS: [&str; 3] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cidr {
     address: IpAddr,
-    #[deprecated(note = "length=>prefix_len")]
-    length: u8,
+    prefix_len: u8,
 }
 
 impl Cidr {
@@ -32,10 +31,10 @@ impl Cidr {
     pub fn parse(text: &str) -> Option<Self> {
         let (address, length) = text.split_once('/')?;
         let cidr = Self {
-            address: decimal(address).or_else(|| address.parse().ok())?,
-            length: parse_digits(length)?,
+            address: parse_decimal_ipv4(address).or_else(|| address.parse().ok())?,
+            prefix_len: parse_digits(length)?,
         };
-        (cidr.length <= cidr.address_bits()).then_some(cidr)
+        (cidr.prefix_len <= cidr.address_bits()).then_some(cidr)
     }
 
     fn address_bits(self) -> u8 {
@@ -50,14 +49,13 @@ impl Cidr {
     }
 
     fn mask(self) -> u128 {
-        if self.length == 0 { 0 } else { u128::MAX << (128 - u32::from(self.length)) }
+        if self.prefix_len == 0 { 0 } else { u128::MAX << (128 - u32::from(self.prefix_len)) }
     }
 
     /// Length of the prefix.
     #[must_use]
-    #[deprecated(note = "prefix=>prefix_len")]
-    pub fn prefix(self) -> u8 {
-        self.length
+    pub fn prefix_len(self) -> u8 {
+        self.prefix_len
     }
 
     /// The first address.
@@ -69,13 +67,12 @@ impl Cidr {
     /// Number of bits after the prefix. The range has 2^n addresses.
     #[must_use]
     pub fn host_bits(self) -> u8 {
-        self.address_bits() - self.length
+        self.address_bits() - self.prefix_len
     }
 
     /// The address at a zero-based offset; `None` if that is out of range.
     #[must_use]
-    #[deprecated(note = "address=>address_at")]
-    pub fn address(self, offset: u128) -> Option<IpAddr> {
+    pub fn address_at(self, offset: u128) -> Option<IpAddr> {
         let is_inside = self.host_bits() == 128 || offset >> self.host_bits() == 0;
         is_inside.then(|| {
             self.with_bits((self.bits() & self.mask()) | (offset << (128 - self.address_bits())))
@@ -84,9 +81,8 @@ impl Cidr {
 
     /// The offset of an address; `None` if it is out of range.
     #[must_use]
-    #[deprecated(note = "place=>offset_of")]
-    pub fn place(self, address: IpAddr) -> Option<u128> {
-        let other = Self { address, length: self.length };
+    pub fn offset_of(self, address: IpAddr) -> Option<u128> {
+        let other = Self { address, prefix_len: self.prefix_len };
         let is_inside =
             self.is_v6() == address.is_ipv6() && (self.bits() ^ other.bits()) & self.mask() == 0;
         is_inside.then(|| (other.bits() & !self.mask()) >> (128 - self.address_bits()))
@@ -109,7 +105,7 @@ impl Cidr {
     #[must_use]
     pub fn strictly_contains(self, other: Self) -> bool {
         self.is_v6() == other.is_v6()
-            && self.length < other.length
+            && self.prefix_len < other.prefix_len
             && (self.bits() ^ other.bits()) & self.mask() == 0
     }
 
@@ -121,7 +117,7 @@ impl Cidr {
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.network(), self.length)
+        write!(f, "{}/{}", self.network(), self.prefix_len)
     }
 }
 
@@ -131,8 +127,7 @@ fn parse_digits(text: &str) -> Option<u8> {
 }
 
 /// Parses an IPv4 address, treating octets with leading zeros as decimal.
-#[deprecated(note = "decimal=>parse_decimal_ipv4")]
-pub(crate) fn decimal(text: &str) -> Option<IpAddr> {
+pub(crate) fn parse_decimal_ipv4(text: &str) -> Option<IpAddr> {
     let parts: Vec<u8> = text.split('.').map(parse_digits).collect::<Option<_>>()?;
     Some(IpAddr::from(<[u8; 4]>::try_from(parts).ok()?))
 }
@@ -162,7 +157,7 @@ pub fn address_error(text: &str) -> Option<&'static str> {
             Some("must not be an IPv4-mapped IPv6 address")
         }
         Ok(_) => None,
-        Err(_) if decimal(text).is_some() => Some("must not have leading 0s"),
+        Err(_) if parse_decimal_ipv4(text).is_some() => Some("must not have leading 0s"),
         Err(_) => Some("must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)"),
     }
 }
@@ -230,11 +225,11 @@ mod tests {
             let range = Cidr::parse(range).unwrap();
             let address = address.parse().unwrap();
             assert_eq!(
-                (range.address(offset), range.place(address)),
+                (range.address_at(offset), range.offset_of(address)),
                 (Some(address), Some(offset))
             );
             assert_eq!(
-                (range.address(1 << range.host_bits()), range.place("::1".parse().unwrap())),
+                (range.address_at(1 << range.host_bits()), range.offset_of("::1".parse().unwrap())),
                 (None, None)
             );
         }

@@ -8,7 +8,8 @@ use std::{
 };
 
 use kontiki_cel::{
-    Budget, Environment, EvalError, Extent, Host, Key, Program, Sizes, Type, TypeTable, Value,
+    Budget, DeclaredSize, Environment, EvalError, HostValue, Key, Program, Type, TypeTable, Value,
+    VariableSizes,
 };
 use serde::Deserialize;
 
@@ -45,8 +46,7 @@ pub struct Attribute {
 pub struct Device<'a> {
     pub driver: &'a str,
     /// Whether the device can be allocated to several claims at once (`allowMultipleAllocations`).
-    #[deprecated(note = "is_shared=>allow_multiple_allocations")]
-    pub is_shared: bool,
+    pub allow_multiple_allocations: bool,
     /// Attributes by name. An unqualified name belongs to the driver's domain.
     pub attributes: &'a BTreeMap<String, Attribute>,
     /// Capacities by name, as quantity strings.
@@ -66,25 +66,25 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     ];
     let mut table = TypeTable::default();
     table.insert(DEVICE, fields.map(|(name, type_)| (name.to_owned(), type_)).into());
-    Environment::new(Arc::new(table)).with(DEVICE, Type::object(DEVICE)).with_bindings()
+    Environment::new(Arc::new(table)).with_variable(DEVICE, Type::object(DEVICE)).with_bindings()
 });
 
 /// Size bounds for cost estimation: the lengths of the driver name and of attribute values, and the
 /// number of map entries.
-static EXTENT: LazyLock<Extent> = LazyLock::new(|| {
-    let sized = |size: u64| Extent { size, ..Extent::default() };
-    let map = |items: Extent| Extent { items: Some(Box::new(items)), ..sized(32) };
+static EXTENT: LazyLock<DeclaredSize> = LazyLock::new(|| {
+    let sized = |size: u64| DeclaredSize { size, ..DeclaredSize::default() };
+    let map = |items: DeclaredSize| DeclaredSize { items: Some(Box::new(items)), ..sized(32) };
     let fields = [
         ("driver", sized(63)),
         ("allowMultipleAllocations", sized(0)),
-        ("attributes", map(Extent { has_named_items: true, ..map(sized(64)) })),
+        ("attributes", map(DeclaredSize { has_named_items: true, ..map(sized(64)) })),
         ("capacity", map(map(sized(0)))),
     ];
-    let device = Extent {
+    let device = DeclaredSize {
         fields: fields.map(|(name, extent)| (name.to_owned(), extent)).into(),
-        ..Extent::default()
+        ..DeclaredSize::default()
     };
-    Extent { fields: [(DEVICE.to_owned(), device)].into(), ..Extent::default() }
+    DeclaredSize { fields: [(DEVICE.to_owned(), device)].into(), ..DeclaredSize::default() }
 });
 
 impl Selector {
@@ -112,7 +112,7 @@ impl Selector {
 
     /// Worst-case cost of evaluation against one device, as kube-apiserver estimates it.
     fn cost(&self) -> u64 {
-        self.0.as_ref().map_or(0, |program| program.cost(&ENVIRONMENT, Sizes::Named(&EXTENT)))
+        self.0.as_ref().map_or(0, |program| program.cost(&ENVIRONMENT, Sizes::PerVariable(&EXTENT)))
     }
 
     /// Returns whether the selector matches `device`, and adds the evaluation cost to `spent`.
@@ -144,10 +144,10 @@ impl Device<'_> {
             .iter()
             .filter_map(|(name, amount)| Some((*name, Value::quantity(amount)?)));
         Value::map(BTreeMap::from([
-            (Key::text("driver"), Value::text(self.driver)),
-            (Key::text("allowMultipleAllocations"), Value::Bool(self.is_shared)),
-            (Key::text("attributes"), Domains::value(self.driver, attributes)),
-            (Key::text("capacity"), Domains::value(self.driver, capacity)),
+            (Key::string("driver"), Value::string(self.driver)),
+            (Key::string("allowMultipleAllocations"), Value::Bool(self.allow_multiple_allocations)),
+            (Key::string("attributes"), Domains::value(self.driver, attributes)),
+            (Key::string("capacity"), Domains::value(self.driver, capacity)),
         ]))
     }
 }
@@ -155,7 +155,7 @@ impl Device<'_> {
 impl Attribute {
     fn value(&self) -> Option<Value> {
         let number_or_bool = self.int.map(Value::Int).or_else(|| self.bool.map(Value::Bool));
-        let text = || self.string.as_deref().map(Value::text);
+        let text = || self.string.as_deref().map(Value::string);
         number_or_bool.or_else(text).or_else(|| Value::semver(self.version.as_deref()?))
     }
 }
@@ -170,13 +170,13 @@ impl Domains {
         let mut domains: BTreeMap<Key, BTreeMap<Key, Value>> = BTreeMap::new();
         for (name, value) in entries {
             let (domain, name) = name.split_once('/').unwrap_or((driver, name));
-            domains.entry(Key::text(domain)).or_default().insert(Key::text(name), value);
+            domains.entry(Key::string(domain)).or_default().insert(Key::string(name), value);
         }
-        Value::Host(Arc::new(Self(domains)))
+        Value::HostValue(Arc::new(Self(domains)))
     }
 }
 
-impl Host for Domains {
+impl HostValue for Domains {
     fn type_name(&self) -> &'static str {
         "map"
     }
@@ -212,7 +212,7 @@ mod tests {
             serde_json::from_value(attribute_values).unwrap_or_default();
         let device = Device {
             driver: "gpu.example.com",
-            is_shared: false,
+            allow_multiple_allocations: false,
             attributes: &attributes,
             capacity: [("memory", "40Gi")].into(),
         };

@@ -14,8 +14,7 @@ use sha2::{Digest, Sha256, Sha512};
 use crate::registry::{self, Resource, Subresource};
 
 /// The served resources, in discovery order: see [`registry::with_custom`].
-#[deprecated(note = "Served=>ServedResources")]
-pub type Served<'a> = &'a [&'static Resource];
+pub type ServedResources<'a> = &'a [&'static Resource];
 
 /// Versions of the aggregated form.
 pub const AGGREGATED_VERSIONS: [&str; 2] = ["v2", "v2beta1"];
@@ -32,7 +31,7 @@ pub fn api_versions(address: &str) -> Value {
 
 /// `/apis`: every group but the core group.
 #[must_use]
-pub fn api_group_list(served: Served<'_>) -> Value {
+pub fn api_group_list(served: ServedResources<'_>) -> Value {
     let groups = group_names(served).into_iter().filter(|group| !group.is_empty());
     let groups: Value = groups.map(|group| group_entry(served, group)).collect();
     json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups })
@@ -40,7 +39,7 @@ pub fn api_group_list(served: Served<'_>) -> Value {
 
 /// `/apis/GROUP`; `None` for a group that is not served.
 #[must_use]
-pub fn api_group(served: Served<'_>, group: &str) -> Option<Value> {
+pub fn api_group(served: ServedResources<'_>, group: &str) -> Option<Value> {
     let name = group_names(served).into_iter().find(|name| *name == group && !name.is_empty())?;
     let mut document = group_entry(served, name);
     document["kind"] = "APIGroup".into();
@@ -82,7 +81,11 @@ struct ResourceEntry {
 
 /// Returns the resources of a group version, or `None` if that version is not served.
 #[must_use]
-pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Option<ResourceList> {
+pub fn api_resource_list(
+    served: ServedResources<'_>,
+    group: &str,
+    version: &str,
+) -> Option<ResourceList> {
     let mut resources = Vec::new();
     for resource in resources_in_version(served, group, version) {
         resources.push(resource_entry(resource));
@@ -107,8 +110,11 @@ pub fn api_resource_list(served: Served<'_>, group: &str, version: &str) -> Opti
 
 /// `/api` (`core`) or `/apis` in the aggregated form, in one of [`AGGREGATED_VERSIONS`].
 #[must_use]
-#[deprecated(note = "aggregated=>aggregated_document")]
-pub fn aggregated(served: Served<'_>, core: bool, discovery_version: &str) -> Value {
+pub fn aggregated_document(
+    served: ServedResources<'_>,
+    core: bool,
+    discovery_version: &str,
+) -> Value {
     let groups = group_names(served).into_iter().filter(|group| group.is_empty() == core);
     let items: Value = groups.map(|group| aggregated_group(served, group)).collect();
     json!({
@@ -127,22 +133,25 @@ pub fn hash(document: &[u8]) -> String {
 }
 
 /// Group names in discovery order.
-fn group_names(served: Served<'_>) -> Vec<&'static str> {
+fn group_names(served: ServedResources<'_>) -> Vec<&'static str> {
     let mut groups: Vec<_> =
-        registry::group_versions_of(served).into_iter().map(|(group, _)| group).collect();
+        registry::distinct_group_versions(served).into_iter().map(|(group, _)| group).collect();
     groups.dedup();
     groups
 }
 
-fn versions_in_group(served: Served<'_>, group: &str) -> impl Iterator<Item = &'static str> {
-    registry::group_versions_of(served)
+fn versions_in_group(
+    served: ServedResources<'_>,
+    group: &str,
+) -> impl Iterator<Item = &'static str> {
+    registry::distinct_group_versions(served)
         .into_iter()
         .filter(move |(name, _)| *name == group)
         .map(|(_, version)| version)
 }
 
 fn resources_in_version<'a>(
-    served: Served<'a>,
+    served: ServedResources<'a>,
     group: &'a str,
     version: &'a str,
 ) -> impl Iterator<Item = &'static Resource> + 'a {
@@ -156,7 +165,7 @@ fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-fn group_entry(served: Served<'_>, group: &'static str) -> Value {
+fn group_entry(served: ServedResources<'_>, group: &'static str) -> Value {
     let entry = |version: &str| {
         json!({
             "groupVersion": group_version(group, version),
@@ -179,7 +188,7 @@ fn storage_version_hash(resource: &Resource) -> String {
     let key = resource.stored_as;
     let version = match resource.strategy.custom() {
         Some(served) => served
-            .definition
+            .crd
             .storage_version()
             .filter(|version| version.served)
             .map(|version| version.name.clone()),
@@ -194,8 +203,7 @@ fn storage_version_hash(resource: &Resource) -> String {
 
 /// The supported verbs. A terminating CRD allows only reads and deletes.
 fn verbs(resource: &Resource) -> &'static [&'static str] {
-    let is_terminating =
-        resource.strategy.custom().is_some_and(|served| served.definition.is_terminating);
+    let is_terminating = resource.strategy.custom().is_some_and(|served| served.crd.is_terminating);
     if is_terminating {
         &["delete", "deletecollection", "get", "list", "watch"]
     } else {
@@ -234,7 +242,7 @@ fn subresource_entry(resource: &Resource, subresource: &Subresource) -> Resource
     }
 }
 
-fn aggregated_group(served: Served<'_>, group: &'static str) -> Value {
+fn aggregated_group(served: ServedResources<'_>, group: &'static str) -> Value {
     let version_entry = |version: &'static str| {
         let resources: Value =
             resources_in_version(served, group, version).map(aggregated_resource).collect();
@@ -285,7 +293,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::{custom::crd::Definition, reference, registry::custom::Entries};
+    use crate::{custom::crd::Crd, reference, registry::custom::Entries};
 
     fn is_stable(version: &Value) -> bool {
         version["version"]
@@ -349,7 +357,7 @@ mod tests {
     #[test]
     #[ignore = "needs the Kubernetes reference documents"]
     fn aggregated_documents_match_the_kubernetes_reference() {
-        let ours = aggregated(&registry::with_custom(&[]), false, "v2");
+        let ours = aggregated_document(&registry::with_custom(&[]), false, "v2");
         let mut theirs = reference::discovery("aggregated_v2.json");
         let groups = theirs["items"].as_array_mut().unwrap();
         for group in groups.iter_mut() {
@@ -409,7 +417,7 @@ mod tests {
         };
         let entries = Entries::default();
         let served =
-            registry::with_custom(&entries.of(&Arc::new(Definition::parse(&crd("False")))));
+            registry::with_custom(&entries.served_resources(&Arc::new(Crd::parse(&crd("False")))));
         let document_for = |version: &str| {
             serde_json::to_value(api_resource_list(&served, "g", version).unwrap()).unwrap()
         };
@@ -425,7 +433,7 @@ mod tests {
         assert_eq!(hash("v1beta1"), hash("v1"), "both are stored as v1");
 
         let discovered = || {
-            aggregated(&served, false, "v2")["items"].as_array().unwrap().last().unwrap()["versions"][1]["resources"][0].clone()
+            aggregated_document(&served, false, "v2")["items"].as_array().unwrap().last().unwrap()["versions"][1]["resources"][0].clone()
         };
         let custom_group_version = json!({"group": "g", "version": "v1beta1", "kind": "Foo"});
         assert_eq!(
@@ -449,7 +457,7 @@ mod tests {
                 "watch"
             ])
         );
-        entries.of(&Arc::new(Definition::parse(&crd("True"))));
+        entries.served_resources(&Arc::new(Crd::parse(&crd("True"))));
         assert_eq!(
             discovered()["verbs"],
             json!(["delete", "deletecollection", "get", "list", "watch"])
@@ -471,7 +479,10 @@ mod tests {
         assert_eq!(distinct.len(), names.len());
         assert!(!names.contains(&""));
         assert_eq!(
-            aggregated(&registry::with_custom(&[]), true, "v2")["items"].as_array().unwrap().len(),
+            aggregated_document(&registry::with_custom(&[]), true, "v2")["items"]
+                .as_array()
+                .unwrap()
+                .len(),
             1
         );
         assert!(

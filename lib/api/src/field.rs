@@ -111,7 +111,7 @@ impl FieldError {
         detail: impl Into<String>,
     ) -> Self {
         Self {
-            value: internal::quote(type_name, value),
+            value: internal::format_value(type_name, value),
             ..Self::invalid(field, &serde_json::Value::Null, detail)
         }
     }
@@ -193,6 +193,6 @@ impl fmt::Display for FieldError {
 fn print(value: &serde_json::Value) -> String {
     match value {
         serde_json::Value::String(_) => value.to_string(),
-        other => internal::escape(other),
+        other => internal::to_escaped_json(other),
     }
 }

@@ -125,8 +125,7 @@ pub struct RequiredNodeAffinity {
 impl RequiredNodeAffinity {
     /// Parses the constraints from a pod spec.
     #[must_use]
-    #[deprecated(note = "of=>from_pod_spec")]
-    pub fn of(spec: &Value) -> Self {
+    pub fn from_pod_spec(spec: &Value) -> Self {
         let to_requirement = |(key, value): (&String, &Value)| {
             Requirement::In(key.clone(), vec![value.as_str().unwrap_or_default().to_owned()])
         };
@@ -214,7 +213,11 @@ mod tests {
             (affinity(&json!([{}])), false),
             (affinity(&json!([])), false),
         ] {
-            assert_eq!(RequiredNodeAffinity::of(&spec).matches("n", &labels()), is_met, "{spec}");
+            assert_eq!(
+                RequiredNodeAffinity::from_pod_spec(&spec).matches("n", &labels()),
+                is_met,
+                "{spec}"
+            );
         }
     }
 
@@ -236,7 +239,11 @@ mod tests {
             (json!([]), None),
         ] {
             let expected = names.map(|names| names.into_iter().collect::<BTreeSet<_>>());
-            assert_eq!(RequiredNodeAffinity::of(&affinity(&terms)).names(), expected, "{terms}");
+            assert_eq!(
+                RequiredNodeAffinity::from_pod_spec(&affinity(&terms)).names(),
+                expected,
+                "{terms}"
+            );
         }
     }
 }

@@ -87,8 +87,7 @@ pub struct NodeVolume {
 impl NodeVolume {
     /// Returns `None` for network storage.
     #[must_use]
-    #[deprecated(note = "of=>from_persistent_volume")]
-    pub fn of(volume: &Value) -> Option<Self> {
+    pub fn from_persistent_volume(volume: &Value) -> Option<Self> {
         let spec = &volume["spec"];
         let is_local_path = spec["local"].is_object() || spec["hostPath"].is_object();
         Some(Self {
@@ -114,7 +113,7 @@ impl NodeVolume {
         let labels = node.map_or_else(|| json!({}), |node| node["metadata"]["labels"].clone());
         volumes
             .into_iter()
-            .filter_map(Self::of)
+            .filter_map(Self::from_persistent_volume)
             .filter(|volume| volume.placement.includes(name, &labels))
             .collect()
     }

@@ -85,8 +85,7 @@ pub fn items_mut<'a>(object: &'a mut Value, pointer: &str) -> impl Iterator<Item
 }
 
 /// Resets a field of `new` to its value in `old`, discarding any change.
-#[deprecated(note = "keep=>restore_field")]
-pub fn keep(new: &mut Value, old: &Value, field: &str) {
+pub fn restore_field(new: &mut Value, old: &Value, field: &str) {
     let Some(object) = new.as_object_mut() else { return };
     match old.get(field) {
         Some(value) if object.get(field) == Some(value) => None,

@@ -110,20 +110,20 @@ fn decode_message(
     let mut reader = FieldReader(bytes);
     while let Some((number, wire)) = reader.next()? {
         let has_number = |field: &&Field| {
-            field.numbers.get(outer_numbers.len()) == Some(&number)
+            field.protobuf_numbers.get(outer_numbers.len()) == Some(&number)
                 && field
-                    .numbers
+                    .protobuf_numbers
                     .iter()
                     .zip(outer_numbers)
                     .all(|(in_group, outer)| in_group == outer)
         };
         let Some(field) = type_.fields.iter().find(has_number) else { continue };
-        if field.numbers.len() == outer_numbers.len() + 1 {
+        if field.protobuf_numbers.len() == outer_numbers.len() + 1 {
             decode_field(field, &wire, object, depth)?;
         } else if let WireValue::Bytes(inner) = wire {
             decode_message(
                 type_,
-                &field.numbers[..=outer_numbers.len()],
+                &field.protobuf_numbers[..=outer_numbers.len()],
                 inner,
                 object,
                 depth + 1,
@@ -161,7 +161,10 @@ fn decode_field(
         }
         shape => {
             if let Some(value) = decode_field_value(field, shape, wire, depth)?
-                && (field.pointer || field.always || field.shape == Shape::Any || !is_zero(&value))
+                && (field.is_pointer
+                    || field.always_serialized
+                    || field.shape == Shape::Any
+                    || !is_zero(&value))
             {
                 object.insert(field.name.to_owned(), value);
             }
@@ -190,7 +193,7 @@ fn decode_field_value(
 ) -> Result<Option<Value>, ProtobufError> {
     match (shape, wire) {
         (Shape::Any, WireValue::Bytes(bytes))
-            if let Some(alternative) = unions::Union::from_type_name(field.any) =>
+            if let Some(alternative) = unions::Union::from_type_name(field.opaque_type) =>
         {
             alternative.decode(bytes, depth).map(Some)
         }
@@ -278,7 +281,7 @@ fn decode_time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufEr
         return Ok(None);
     }
     let instant = Instant::from_second(seconds)
-        .and_then(|time| time.plus(SignedDuration::from_nanos(nanoseconds.into())));
+        .and_then(|time| time.checked_add(SignedDuration::from_nanos(nanoseconds.into())));
     let instant = instant.ok_or_else(|| ProtobufError::Illegal("a time".to_owned()))?.utc();
     let format =
         if scalar == Scalar::MicroTime { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };

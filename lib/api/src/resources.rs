@@ -134,11 +134,9 @@ resources! {
 }
 
 /// Kind of a metadata-only object.
-#[deprecated(note = "PARTIAL=>PARTIAL_OBJECT_METADATA")]
-pub const PARTIAL: &str = "PartialObjectMetadata";
+pub const PARTIAL_OBJECT_METADATA: &str = "PartialObjectMetadata";
 /// Kind of a list of metadata-only objects.
-#[deprecated(note = "PARTIAL_LIST=>PARTIAL_OBJECT_METADATA_LIST")]
-pub const PARTIAL_LIST: &str = "PartialObjectMetadataList";
+pub const PARTIAL_OBJECT_METADATA_LIST: &str = "PartialObjectMetadataList";
 
 #[cfg(test)]
 mod tests {

@@ -195,8 +195,7 @@ fn join_sorted(values: &[String]) -> String {
 /// Formats a `LabelSelector` like Go's `String()` method, for the messages and columns that use
 /// that form.
 #[must_use]
-#[deprecated(note = "quoted=>to_go_string")]
-pub fn quoted(selector: &Value) -> String {
+pub fn to_go_string(selector: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let labels = selector["matchLabels"].as_object().into_iter().flatten();
     let labels: BTreeMap<_, _> = labels.map(|(key, value)| (key, text(value))).collect();

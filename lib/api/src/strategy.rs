@@ -110,8 +110,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 
     /// Restores fields that an update through a subresource other than `/status` may not change.
-    #[deprecated(note = "prepare_for_part_update=>prepare_for_subresource_update")]
-    fn prepare_for_part_update(&self, _subresource: &str, new: &mut Value, old: &Value) {
+    fn prepare_for_subresource_update(&self, _subresource: &str, new: &mut Value, old: &Value) {
         *new = old.clone();
     }
 
@@ -120,8 +119,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 
     /// Validates an update through a subresource other than `/status`.
-    #[deprecated(note = "validate_part_update=>validate_subresource_update")]
-    fn validate_part_update(
+    fn validate_subresource_update(
         &self,
         _subresource: &str,
         _new: &Value,
@@ -136,8 +134,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
     }
 
     /// A metadata field whose changes also increment `metadata.generation`.
-    #[deprecated(note = "counted_metadata=>generation_metadata_field")]
-    fn counted_metadata(&self) -> Option<&'static str> {
+    fn generation_metadata_field(&self) -> Option<&'static str> {
         None
     }
 
@@ -159,8 +156,7 @@ pub trait Strategy: Any + Send + Sync + 'static {
 
     /// Paths that [`Strategy::field_value`] reads. Only these paths are decoded before it is
     /// called.
-    #[deprecated(note = "selected_parts=>selector_paths")]
-    fn selected_parts(&self) -> &'static [&'static str] {
+    fn selector_paths(&self) -> &'static [&'static str] {
         self.selectable_fields()
     }
 

@@ -9,7 +9,7 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-pub use crate::resources::{PARTIAL, PARTIAL_LIST};
+pub use crate::resources::{PARTIAL_OBJECT_METADATA, PARTIAL_OBJECT_METADATA_LIST};
 use crate::{registry::Resource, strategy::Column};
 
 mod stored;
@@ -113,8 +113,7 @@ pub fn table<'a>(
 
 /// Builds a one-row table for a subresource object, such as a `Scale`.
 #[must_use]
-#[deprecated(note = "of_part=>subresource_table")]
-pub fn of_part(
+pub fn subresource_table(
     columns: &[Column],
     cells: Vec<Value>,
     object: &Value,
@@ -137,7 +136,7 @@ pub fn of_part(
 
 #[must_use]
 pub fn partial_object_metadata(object: &Value, group_version: &str) -> Value {
-    json!({ "kind": PARTIAL, "apiVersion": group_version, "metadata": object["metadata"] })
+    json!({ "kind": PARTIAL_OBJECT_METADATA, "apiVersion": group_version, "metadata": object["metadata"] })
 }
 
 #[cfg(test)]
@@ -167,7 +166,7 @@ mod tests {
 
     #[test]
     fn flow_schema_rows_are_sorted_by_matching_precedence() {
-        let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
+        let schemas = registry::find_by_key(&resources::FLOW_SCHEMAS).unwrap();
         let named = |name: &str, rank: i64| {
             json!({
                 "metadata": {"name": name},
@@ -194,7 +193,7 @@ mod tests {
 
     #[test]
     fn rows_include_object_metadata_by_default() {
-        let pods = registry::of(&resources::PODS).unwrap();
+        let pods = registry::find_by_key(&resources::PODS).unwrap();
         let pod = json!({"kind": "Pod", "metadata": {"name": "a"}, "spec": {}, "status": {}});
         let mut metadata = Map::new();
         metadata.insert("resourceVersion".into(), "7".into());

@@ -32,8 +32,7 @@ impl Taint {
 
     /// Whether both taints have the same key and effect.
     #[must_use]
-    #[deprecated(note = "is_like=>has_same_key_and_effect")]
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn has_same_key_and_effect(&self, other: &Self) -> bool {
         self.key == other.key && self.effect == other.effect
     }
 }

@@ -3,7 +3,6 @@
 pub const MAJOR: &str = "1";
 pub const MINOR: &str = "36";
 /// The previous minor version, which is the minimum compatibility version.
-#[deprecated(note = "MINOR_BEFORE=>PREVIOUS_MINOR")]
-pub const MINOR_BEFORE: &str = "35";
+pub const PREVIOUS_MINOR: &str = "35";
 /// The full version, with build metadata that identifies Kontiki.
 pub const GIT_VERSION: &str = "v1.36.2+kontiki";

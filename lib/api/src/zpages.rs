@@ -24,15 +24,13 @@ const WARNING: &str = "This endpoint is not meant to be machine parseable, has n
 pub struct Component<'a> {
     /// For example, `kubelet`.
     pub name: &'a str,
-    #[deprecated(note = "started=>started_at")]
-    pub started: Timestamp,
+    pub started_at: Timestamp,
     pub version: &'a str,
 }
 
 /// A response in the negotiated format.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated(note = "Page=>ZPageResponse")]
-pub struct Page {
+pub struct ZPageResponse {
     pub media_type: &'static str,
     pub body: String,
     /// Text of a `Warning:` header, set if the requested version is deprecated.
@@ -49,8 +47,8 @@ pub fn statusz(
     paths: &[&str],
     now: Timestamp,
     accept: &str,
-) -> Result<Page, Status> {
-    let seconds = now.duration_since(component.started).as_secs().max(0);
+) -> Result<ZPageResponse, Status> {
+    let seconds = now.duration_since(component.started_at).as_secs().max(0);
     let paths: BTreeSet<&str> = paths.iter().filter_map(|path| path.split('/').nth(1)).collect();
     let paths: Vec<String> = paths
         .into_iter()
@@ -60,7 +58,7 @@ pub fn statusz(
     let lines = || {
         let uptime =
             format!("{} hr {:02} min {:02} sec", seconds / 3600, seconds / 60 % 60, seconds % 60);
-        let started = component.started.strftime("%a %b %e %H:%M:%S UTC %Y");
+        let started = component.started_at.strftime("%a %b %e %H:%M:%S UTC %Y");
         format!(
             "Started: {started}\nUp: {uptime}\nBinary version: {}\nPaths: {}\n",
             component.version,
@@ -69,7 +67,7 @@ pub fn statusz(
     };
     let fields = || {
         json!({
-            "startTime": meta::time(component.started),
+            "startTime": meta::time(component.started_at),
             "uptimeSeconds": seconds,
             "goVersion": "",
             "binaryVersion": component.version,
@@ -87,7 +85,7 @@ pub fn flagz(
     component: Component<'_>,
     flags: &BTreeMap<String, String>,
     accept: &str,
-) -> Result<Page, Status> {
+) -> Result<ZPageResponse, Status> {
     let lines = || flags.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     page(component, "Flagz", accept, lines, || json!({ "flags": flags }))
 }
@@ -98,12 +96,12 @@ fn page(
     accept: &str,
     lines: impl Fn() -> String,
     fields: impl Fn() -> Value,
-) -> Result<Page, Status> {
+) -> Result<ZPageResponse, Status> {
     let name = kind.to_lowercase();
     match Format::negotiate(accept, kind).ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))? {
         Format::Text => {
             let body = format!("\n{} {name}\nWarning: {WARNING}\n\n{}", component.name, lines());
-            Ok(Page { media_type: "text/plain; charset=utf-8", body, warning: None })
+            Ok(ZPageResponse { media_type: "text/plain; charset=utf-8", body, warning: None })
         }
         Format::Object { version, is_yaml } => {
             let mut object = fields();
@@ -120,7 +118,7 @@ fn page(
                     "This version of the {name} endpoint is deprecated. Please use a newer version."
                 )
             });
-            Ok(Page { media_type: MEDIA_TYPES[usize::from(is_yaml)], body, warning })
+            Ok(ZPageResponse { media_type: MEDIA_TYPES[usize::from(is_yaml)], body, warning })
         }
     }
 }
@@ -174,7 +172,7 @@ mod tests {
     const STARTED: &str = "2026-03-01T10:00:00Z";
 
     fn component() -> Component<'static> {
-        Component { name: "kubelet", started: STARTED.parse().unwrap(), version: "1.36.2" }
+        Component { name: "kubelet", started_at: STARTED.parse().unwrap(), version: "1.36.2" }
     }
 
     #[test]

@@ -174,7 +174,7 @@ impl Evaluation<'_> {
         let mut values = BTreeMap::new();
         for ObjectField { name, value, optional } in fields {
             if let Some(value) = self.element(value, *optional)? {
-                values.insert(Key::text(&names::unescape(name)), value);
+                values.insert(Key::string(&names::unescape(name)), value);
             }
         }
         self.budget.spend(40)?;
@@ -249,10 +249,10 @@ impl Evaluation<'_> {
         let host_entry;
         let found = match &operand {
             Value::Map(entries) => entries
-                .get(&Key::text(field))
-                .or_else(|| entries.get(&Key::text(&names::unescape(field)))),
-            Value::Host(host) => {
-                host_entry = host.entry(&Key::text(field));
+                .get(&Key::string(field))
+                .or_else(|| entries.get(&Key::string(&names::unescape(field)))),
+            Value::HostValue(host) => {
+                host_entry = host.entry(&Key::string(field));
                 host_entry.as_ref()
             }
             Value::List(_) => {
@@ -293,7 +293,7 @@ impl Evaluation<'_> {
                 let found = index.as_key().and_then(|key| entries.get(&key)).cloned();
                 found.ok_or_else(|| no_such_key(&index))
             }
-            Value::Host(host) => {
+            Value::HostValue(host) => {
                 index.as_key().and_then(|key| host.entry(&key)).ok_or_else(|| no_such_key(&index))
             }
             _ => Err(no_such_key(&index)),

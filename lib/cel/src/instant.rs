@@ -32,8 +32,7 @@ impl Instant {
     }
 
     #[must_use]
-    #[deprecated(note = "at=>from_utc")]
-    pub fn at(utc: DateTime) -> Self {
+    pub fn from_utc(utc: DateTime) -> Self {
         Self(utc)
     }
 
@@ -73,22 +72,19 @@ impl Instant {
 
     /// Adds a duration. Returns `None` if the result is out of range.
     #[must_use]
-    #[deprecated(note = "plus=>checked_add")]
-    pub fn plus(self, duration: SignedDuration) -> Option<Self> {
+    pub fn checked_add(self, duration: SignedDuration) -> Option<Self> {
         self.0.checked_add(duration).ok().map(Self).filter(|time| *time >= MIN)
     }
 
     /// Returns `self - other`.
     #[must_use]
-    #[deprecated(note = "since=>duration_since")]
-    pub fn since(self, other: Self) -> SignedDuration {
+    pub fn duration_since(self, other: Self) -> SignedDuration {
         self.0.duration_since(other.0)
     }
 
     /// Formats as RFC 3339 with the given UTC offset.
     #[must_use]
-    #[deprecated(note = "written=>to_rfc3339")]
-    pub fn written(self, offset: Offset) -> String {
+    pub fn to_rfc3339(self, offset: Offset) -> String {
         if offset == Offset::UTC {
             return self.to_string();
         }
@@ -121,7 +117,10 @@ mod tests {
         assert_eq!(never.as_second(), 253_402_300_799);
         assert_eq!(Instant::from_second(253_402_300_799), Some(never));
         assert_eq!(
-            (never.plus(SignedDuration::from_secs(1)), Instant::from_second(253_402_300_800)),
+            (
+                never.checked_add(SignedDuration::from_secs(1)),
+                Instant::from_second(253_402_300_800)
+            ),
             (None, None)
         );
         assert_eq!(never.in_zone(&TimeZone::fixed(Offset::constant(-2))).hour(), 21);
@@ -136,7 +135,7 @@ mod tests {
             "1969-12-31T23:59:59.5Z",
         ] {
             let (instant, offset) = Instant::parse(text).unwrap();
-            assert_eq!(instant.written(offset), text);
+            assert_eq!(instant.to_rfc3339(offset), text);
         }
         assert_eq!(Instant::parse("1969-12-31T23:59:59.5Z").unwrap().0.as_second(), -1);
         assert_eq!(

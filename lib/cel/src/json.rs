@@ -9,13 +9,13 @@ use crate::{
     functions::time,
     list::{List, ListType},
     names::escape,
-    types::{Type, Types},
+    types::{Type, TypeProvider},
     value::{Key, Value, duration_text},
 };
 
 /// Converts JSON to a CEL value, interpreting it as `type_`.
 #[must_use]
-pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
+pub fn from_json(json: &Json, type_: &Type, types: &dyn TypeProvider) -> Value {
     match (json, type_) {
         (Json::Null, _) => Value::Null,
         (Json::Bool(value), _) => Value::Bool(*value),
@@ -27,15 +27,14 @@ pub fn from_json(json: &Json, type_: &Type, types: &dyn Types) -> Value {
             (None, value) => Value::Double(value.unwrap_or_default()),
         },
         (Json::String(text), Type::Timestamp) => {
-            time::parse(text).unwrap_or_else(|| Value::text(text))
+            time::parse(text).unwrap_or_else(|| Value::string(text))
         }
-        (Json::String(text), Type::Duration) => {
-            time::parse_duration_in_words(text).map_or_else(|| Value::text(text), Value::Duration)
-        }
+        (Json::String(text), Type::Duration) => time::parse_duration_with_unit_names(text)
+            .map_or_else(|| Value::string(text), Value::Duration),
         (Json::String(text), Type::Bytes) => BASE64_STANDARD
             .decode(text)
-            .map_or_else(|_| Value::text(text), |bytes| Value::Bytes(bytes.into())),
-        (Json::String(text), _) => Value::text(text),
+            .map_or_else(|_| Value::string(text), |bytes| Value::Bytes(bytes.into())),
+        (Json::String(text), _) => Value::string(text),
         (Json::Array(items), type_) => {
             let (item, list_type) = match type_ {
                 Type::List(item, list_type) => (item.as_ref(), list_type.clone()),
@@ -89,6 +88,6 @@ pub fn to_json(value: &Value) -> Option<Json> {
         | Value::Cidr(..)
         | Value::Url(_)
         | Value::Semver(_) => Json::from(value.to_string()),
-        Value::Type(_) | Value::Format(_) | Value::Host(_) => return None,
+        Value::Type(_) | Value::Format(_) | Value::HostValue(_) => return None,
     })
 }

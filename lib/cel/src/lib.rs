@@ -38,17 +38,17 @@ mod types;
 mod url;
 mod value;
 
-pub use cost::{Extent, Sizes};
+pub use cost::{DeclaredSize, VariableSizes};
 
 pub use error::{EvalError, InstantiationError, Issue, Issues, RegexpError};
 pub use eval::Budget;
-pub use functions::time::parse_duration_in_words;
+pub use functions::time::parse_duration_with_unit_names;
 pub use instant::Instant;
 pub use json::{from_json, to_json};
 pub use list::{List, ListType};
 pub use names::{escape, is_identifier, unescape};
 pub use program::{Environment, Program, Variables};
-pub use regexp::{Expression, compile_expression};
-pub use semver::is_version;
-pub use types::{NoTypes, Type, TypeTable, Types};
-pub use value::{Host, Key, Value};
+pub use regexp::{Regexp, compile_regexp};
+pub use semver::is_semver;
+pub use types::{NoTypes, Type, TypeProvider, TypeTable};
+pub use value::{HostValue, Key, Value};

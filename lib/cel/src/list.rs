@@ -95,7 +95,7 @@ impl List {
         let identity = match (&self.type_, item) {
             (ListType::Map(keys), Value::Map(fields)) => keys
                 .iter()
-                .map(|key| fields.get(&Key::text(key)).map(as_json).unwrap_or_default())
+                .map(|key| fields.get(&Key::string(key)).map(as_json).unwrap_or_default())
                 .collect::<Json>(),
             _ => as_json(item),
         };

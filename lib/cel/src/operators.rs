@@ -90,7 +90,7 @@ pub fn add(left: &Value, right: &Value) -> Result {
         (Value::List(left), Value::List(right)) => Ok(Value::List(Arc::new(left.concat(right)))),
         (Value::Timestamp(time, offset), Value::Duration(duration))
         | (Value::Duration(duration), Value::Timestamp(time, offset)) => time
-            .plus(*duration)
+            .checked_add(*duration)
             .map(|time| Value::Timestamp(time, *offset))
             .ok_or_else(|| overflow("timestamp")),
         (Value::Duration(left), Value::Duration(right)) => duration(left.checked_add(*right)),
@@ -109,10 +109,10 @@ pub fn subtract(left: &Value, right: &Value) -> Result {
         }
         (Value::Double(left), Value::Double(right)) => Ok(Value::Double(left - right)),
         (Value::Timestamp(left, _), Value::Timestamp(right, _)) => {
-            duration(Some(left.since(*right)))
+            duration(Some(left.duration_since(*right)))
         }
         (Value::Timestamp(time, offset), Value::Duration(duration)) => time
-            .plus(-*duration)
+            .checked_add(-*duration)
             .map(|time| Value::Timestamp(time, *offset))
             .ok_or_else(|| overflow("timestamp")),
         (Value::Duration(left), Value::Duration(right)) => duration(left.checked_sub(*right)),
@@ -178,7 +178,9 @@ pub fn contains(item: &Value, container: &Value) -> Result {
         Value::Map(entries) => {
             Ok(Value::Bool(item.as_key().is_some_and(|key| entries.contains_key(&key))))
         }
-        Value::Host(host) => Ok(Value::Bool(item.as_key().is_some_and(|key| host.contains(&key)))),
+        Value::HostValue(host) => {
+            Ok(Value::Bool(item.as_key().is_some_and(|key| host.contains(&key))))
+        }
         _ => Err(EvalError::no_such_overload()),
     }
 }

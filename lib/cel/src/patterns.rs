@@ -10,7 +10,7 @@ use crate::error::{InstantiationError, RegexpError};
 use crate::{
     ast::{Expr, Kind},
     functions::convert,
-    regexp::{Expression, compile_expression},
+    regexp::{Regexp, compile_regexp},
     value::Value,
 };
 
@@ -23,11 +23,11 @@ const SHARED_ENTRY_SIZE_MAX: usize = 4 << 10;
 
 /// The per-evaluation cache. It also caches compile errors.
 #[derive(Default)]
-pub struct PatternCache(Vec<(Arc<str>, Result<Expression, RegexpError>)>);
+pub struct PatternCache(Vec<(Arc<str>, Result<Regexp, RegexpError>)>);
 
 impl PatternCache {
     /// Returns the compiled pattern, compiling it on a cache miss.
-    pub fn get(&mut self, pattern: &Arc<str>) -> Result<&Expression, RegexpError> {
+    pub fn get(&mut self, pattern: &Arc<str>) -> Result<&Regexp, RegexpError> {
         let index = match self.0.iter().position(|(cached, _)| cached == pattern) {
             Some(index) => index,
             None => {
@@ -61,24 +61,24 @@ pub fn check(expression: &Expr) -> Result<(), InstantiationError> {
         Some(Kind::Literal(Value::String(pattern)))
             if matches!(function.as_str(), "matches" | "find" | "findAll") =>
         {
-            compile_expression(pattern).map(drop).map_err(InstantiationError::Pattern)
+            compile_regexp(pattern).map(drop).map_err(InstantiationError::Pattern)
         }
         _ => Ok(()),
     }
 }
 
 /// The shared LRU cache, most recently used first.
-struct SharedCache(Mutex<Vec<(Arc<str>, Expression)>>);
+struct SharedCache(Mutex<Vec<(Arc<str>, Regexp)>>);
 
 static SHARED_CACHE: SharedCache = SharedCache(Mutex::new(Vec::new()));
 
 impl SharedCache {
-    fn get(&self, pattern: &Arc<str>) -> Result<Expression, RegexpError> {
+    fn get(&self, pattern: &Arc<str>) -> Result<Regexp, RegexpError> {
         if let Some(cached) = self.find(pattern) {
             return Ok(cached);
         }
         // Compile without holding the lock, so that other lookups are not blocked.
-        let compiled = compile_expression(pattern)?;
+        let compiled = compile_regexp(pattern)?;
         if compiled.size() <= SHARED_ENTRY_SIZE_MAX {
             let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             entries.truncate(SHARED_CACHE_CAPACITY - 1);
@@ -87,7 +87,7 @@ impl SharedCache {
         Ok(compiled)
     }
 
-    fn find(&self, pattern: &Arc<str>) -> Option<Expression> {
+    fn find(&self, pattern: &Arc<str>) -> Option<Regexp> {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let index = entries.iter().position(|(cached, _)| cached == pattern)?;
         entries[..=index].rotate_right(1);

@@ -5,11 +5,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use crate::{
     ast::Expr,
     check::{self, Checked, SumZeros},
-    cost::{self, Sizes},
+    cost::{self, VariableSizes},
     error::{EvalError, InstantiationError, Issue, Issues},
     eval::{self, Budget},
     parser, patterns,
-    types::{Type, Types},
+    types::{Type, TypeProvider},
     value::Value,
 };
 
@@ -19,7 +19,7 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone)]
 pub struct Environment {
     variables: Vec<(String, Type)>,
-    types: Arc<dyn Types>,
+    types: Arc<dyn TypeProvider>,
     allows_bind: bool,
 }
 
@@ -38,7 +38,7 @@ impl Variables for BTreeMap<String, Value> {
 impl Environment {
     /// An environment without variables.
     #[must_use]
-    pub fn new(types: Arc<dyn Types>) -> Self {
+    pub fn new(types: Arc<dyn TypeProvider>) -> Self {
         Self { variables: Vec::new(), types, allows_bind: false }
     }
 
@@ -50,8 +50,7 @@ impl Environment {
 
     /// Adds a variable; its name may be qualified, such as `variables.x`.
     #[must_use]
-    #[deprecated(note = "with=>with_variable")]
-    pub fn with(mut self, name: &str, type_: Type) -> Self {
+    pub fn with_variable(mut self, name: &str, type_: Type) -> Self {
         self.variables.push((name.to_owned(), type_));
         self
     }
@@ -115,7 +114,7 @@ impl Program {
 
     /// Estimates the worst-case evaluation cost for variables bounded by `sizes`.
     #[must_use]
-    pub fn cost(&self, environment: &Environment, sizes: Sizes<'_>) -> u64 {
+    pub fn cost(&self, environment: &Environment, sizes: VariableSizes<'_>) -> u64 {
         let checked =
             check::check(&self.expression, &environment.variables, environment.types.as_ref());
         cost::estimate(
@@ -156,7 +155,9 @@ mod tests {
             [("spec".to_owned(), Type::object("spec")), ("__namespace__".to_owned(), Type::String)]
                 .into(),
         );
-        Environment::new(Arc::new(table)).with("self", Type::object("self")).with_bindings()
+        Environment::new(Arc::new(table))
+            .with_variable("self", Type::object("self"))
+            .with_bindings()
     }
 
     fn check(source: &str, expected: serde_json::Value) {
@@ -358,7 +359,7 @@ mod tests {
             let program = Program::compile(source, &environment())
                 .unwrap_or_else(|issues| panic!("{issues}"));
             assert!(
-                program.cost(&environment(), Sizes::Same(&crate::Extent::default())) > 0
+                program.cost(&environment(), Sizes::Uniform(&crate::DeclaredSize::default())) > 0
                     || *source == brackets,
                 "{source}"
             );
@@ -425,7 +426,7 @@ mod tests {
     fn loop_that_exits_early_does_not_copy_its_range() {
         let program = Program::compile(
             "l.all(x, l.exists(y, true))",
-            &environment().with("l", Type::list(Type::Int)),
+            &environment().with_variable("l", Type::list(Type::Int)),
         )
         .unwrap();
         let variables =

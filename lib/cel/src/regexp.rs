@@ -23,8 +23,7 @@ const SEARCH_BYTES_MAX: usize = 256 << 10;
 
 /// A compiled expression. Cheap to clone.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Expression=>Regexp")]
-pub struct Expression(Arc<Engine>);
+pub struct Regexp(Arc<Engine>);
 
 #[derive(Debug)]
 enum Engine {
@@ -32,7 +31,7 @@ enum Engine {
     Nfa(Nfa),
 }
 
-impl Expression {
+impl Regexp {
     /// Whether the expression matches anywhere in `text`.
     #[must_use]
     pub fn is_match(&self, text: &str) -> bool {
@@ -44,8 +43,7 @@ impl Expression {
 
     /// Returns up to `max` matches, from left to right.
     #[must_use]
-    #[deprecated(note = "find=>find_all")]
-    pub fn find<'t>(&self, text: &'t str, max: usize) -> Vec<&'t str> {
+    pub fn find_all<'t>(&self, text: &'t str, max: usize) -> Vec<&'t str> {
         match &*self.0 {
             Engine::Bytes(regex) => {
                 regex.find_iter(text).take(max).map(|found| found.as_str()).collect()
@@ -68,8 +66,7 @@ impl Expression {
 ///
 /// # Errors
 /// Returns Go's error message if the pattern is invalid.
-#[deprecated(note = "compile_expression=>compile_regexp")]
-pub fn compile_expression(pattern: &str) -> Result<Expression, RegexpError> {
+pub fn compile_regexp(pattern: &str) -> Result<Regexp, RegexpError> {
     let mut translator = Translator {
         rest: pattern,
         out: String::with_capacity(pattern.len() + 8),
@@ -82,10 +79,10 @@ pub fn compile_expression(pattern: &str) -> Result<Expression, RegexpError> {
         .dfa_size_limit(SEARCH_BYTES_MAX)
         .build()
     {
-        Ok(regex) => Ok(Expression(Arc::new(Engine::Bytes(regex)))),
+        Ok(regex) => Ok(Regexp(Arc::new(Engine::Bytes(regex)))),
         Err(regex::Error::CompiledTooBig(_)) => {
             let nfa = Nfa::compile(&translator.out)?;
-            Ok(Expression(Arc::new(Engine::Nfa(nfa))))
+            Ok(Regexp(Arc::new(Engine::Nfa(nfa))))
         }
         Err(error) => Err(RegexpError::Engine(error)),
     }
@@ -428,7 +425,7 @@ mod tests {
             (r"^[\]\-a\\]+$", r"]-a\", "b"),
         ] {
             let expression =
-                compile_expression(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
+                compile_regexp(pattern).unwrap_or_else(|error| panic!("{pattern}: {error}"));
             assert!(expression.is_match(matching), "{pattern} should match {matching}");
             assert!(
                 !expression.is_match(not_matching),
@@ -440,13 +437,13 @@ mod tests {
     #[test]
     fn large_expressions_fall_back_to_the_nfa() {
         let label = r"^\p{L}([\p{L}\p{N}-]{0,62}\.){1,5}\p{L}{0,62}$";
-        let expression = compile_expression(label).unwrap_or_else(|error| panic!("{error}"));
+        let expression = compile_regexp(label).unwrap_or_else(|error| panic!("{error}"));
         assert!(matches!(*expression.0, Engine::Nfa(_)));
         assert!(expression.is_match("straße-1.köln") && !expression.is_match("straße_1.köln"));
-        let words = compile_expression(r"\p{L}{1,400}").unwrap_or_else(|error| panic!("{error}"));
-        assert_eq!(words.find("ein, zwei, drei", 2), ["ein", "zwei"]);
+        let words = compile_regexp(r"\p{L}{1,400}").unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(words.find_all("ein, zwei, drei", 2), ["ein", "zwei"]);
         let many =
-            compile_expression(r"(\p{L}{500}x){500}").map(drop).map_err(|error| error.to_string());
+            compile_regexp(r"(\p{L}{500}x){500}").map(drop).map_err(|error| error.to_string());
         assert_eq!(many, Err("error parsing regexp: invalid repeat count: `{500}`".to_owned()));
     }
 
@@ -467,7 +464,7 @@ mod tests {
             (r"\p{Nothing}", r"invalid character class range: `\p{Nothing}`"),
         ] {
             assert_eq!(
-                compile_expression(pattern).map(drop).map_err(|error| error.to_string()),
+                compile_regexp(pattern).map(drop).map_err(|error| error.to_string()),
                 Err(format!("error parsing regexp: {expected}")),
                 "{pattern}"
             );

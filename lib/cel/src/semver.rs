@@ -13,8 +13,7 @@ pub struct Semver {
 
 /// Whether `text` is a valid semantic version according to <https://semver.org>.
 #[must_use]
-#[deprecated(note = "is_version=>is_semver")]
-pub fn is_version(text: &str) -> bool {
+pub fn is_semver(text: &str) -> bool {
     Semver::parse(text, false).is_some()
 }
 

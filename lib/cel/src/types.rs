@@ -123,8 +123,7 @@ impl fmt::Display for Type {
 }
 
 /// Provides the field types of objects to the type checker.
-#[deprecated(note = "Types=>TypeProvider")]
-pub trait Types: Send + Sync {
+pub trait TypeProvider: Send + Sync {
     /// Returns the type of a field by its escaped name, or `None` if the object has no such field.
     fn field(&self, object: &str, field: &str) -> Option<Type>;
 
@@ -135,7 +134,7 @@ pub trait Types: Send + Sync {
 /// A type provider with no object types.
 pub struct NoTypes;
 
-impl Types for NoTypes {
+impl TypeProvider for NoTypes {
     fn field(&self, _object: &str, _field: &str) -> Option<Type> {
         None
     }
@@ -158,7 +157,7 @@ impl TypeTable {
     }
 }
 
-impl Types for TypeTable {
+impl TypeProvider for TypeTable {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
         let fields = self.objects.get(object)?;
         fields.get(field).or_else(|| fields.get(&escape_reserved(field)?)).cloned()

@@ -46,8 +46,7 @@ pub enum Value {
     /// `kubernetes.Semver`.
     Semver(Arc<Semver>),
     /// A value whose methods the host application implements.
-    #[deprecated(note = "Host=>HostValue")]
-    Host(Arc<dyn Host>),
+    HostValue(Arc<dyn HostValue>),
 }
 
 /// Key of a map.
@@ -60,8 +59,7 @@ pub enum Key {
 }
 
 /// A value implemented by the host application, such as an authorizer.
-#[deprecated(note = "Host=>HostValue")]
-pub trait Host: fmt::Debug + Send + Sync {
+pub trait HostValue: fmt::Debug + Send + Sync {
     fn type_name(&self) -> &'static str;
 
     /// Calls a method on the value.
@@ -83,8 +81,7 @@ pub trait Host: fmt::Debug + Send + Sync {
 
 impl Value {
     #[must_use]
-    #[deprecated(note = "text=>string")]
-    pub fn text(text: &str) -> Self {
+    pub fn string(text: &str) -> Self {
         Self::String(Arc::from(text))
     }
 
@@ -118,8 +115,7 @@ impl Value {
     }
 
     #[must_use]
-    #[deprecated(note = "as_text=>as_str")]
-    pub fn as_text(&self) -> Option<&str> {
+    pub fn as_str(&self) -> Option<&str> {
         if let Self::String(text) = self { Some(text) } else { None }
     }
 
@@ -145,7 +141,7 @@ impl Value {
             Self::Url(_) => "kubernetes.URL",
             Self::Format(_) => "kubernetes.NamedFormat",
             Self::Semver(_) => "kubernetes.Semver",
-            Self::Host(host) => host.type_name(),
+            Self::HostValue(host) => host.type_name(),
         }
     }
 
@@ -188,8 +184,7 @@ impl Key {
     }
 
     #[must_use]
-    #[deprecated(note = "text=>string")]
-    pub fn text(text: &str) -> Self {
+    pub fn string(text: &str) -> Self {
         Self::String(Arc::from(text))
     }
 }
@@ -204,7 +199,7 @@ impl fmt::Display for Value {
             Self::Double(value) => formatter.write_str(&double_text(*value)),
             Self::String(text) => formatter.write_str(text),
             Self::Bytes(bytes) => formatter.write_str(&String::from_utf8_lossy(bytes)),
-            Self::Timestamp(time, offset) => formatter.write_str(&time.written(*offset)),
+            Self::Timestamp(time, offset) => formatter.write_str(&time.to_rfc3339(*offset)),
             Self::Duration(duration) => formatter.write_str(&duration_text(*duration)),
             Self::Type(name) => formatter.write_str(name),
             Self::Ip(address) => write!(formatter, "{address}"),
@@ -234,7 +229,7 @@ impl fmt::Display for Value {
             Self::Optional(None) => formatter.write_str("optional.none()"),
             Self::Optional(Some(value)) => write!(formatter, "optional.of({value})"),
             Self::Format(name) => formatter.write_str(name),
-            Self::Host(host) => formatter.write_str(host.type_name()),
+            Self::HostValue(host) => formatter.write_str(host.type_name()),
         }
     }
 }

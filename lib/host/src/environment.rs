@@ -57,8 +57,7 @@ impl BackupVariables {
 
     /// Applies to the whole process. A server calls this before it starts a child process or a TLS
     /// client.
-    #[deprecated(note = "reserve=>set_for_process")]
-    pub fn reserve(self) {
+    pub fn set_for_process(self) {
         BACKUP_VARIABLES.get_or_init(|| self);
     }
 

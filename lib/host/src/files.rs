@@ -25,8 +25,7 @@ pub struct Owner {
 }
 
 /// Like [`write_atomically`], but sets the file's owner.
-#[deprecated(note = "write_for=>write_with_owner")]
-pub fn write_for(owner: Owner, path: &Path, contents: &[u8], mode: u32) -> Result<()> {
+pub fn write_with_owner(owner: Owner, path: &Path, contents: &[u8], mode: u32) -> Result<()> {
     write(path, contents, mode, Some(owner))
 }
 
@@ -89,11 +88,9 @@ pub fn open_log(path: &Path) -> Result<File> {
 }
 
 /// Mode of files that hold keys.
-#[deprecated(note = "SECRET=>SECRET_FILE_MODE")]
-pub const SECRET: u32 = 0o600;
+pub const SECRET_FILE_MODE: u32 = 0o600;
 /// Mode of files that anyone may read.
-#[deprecated(note = "PUBLIC=>PUBLIC_FILE_MODE")]
-pub const PUBLIC: u32 = 0o644;
+pub const PUBLIC_FILE_MODE: u32 = 0o644;
 
 #[cfg(test)]
 mod tests {
@@ -106,9 +103,9 @@ mod tests {
     fn unchanged_file_is_not_replaced() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("etc/hosts");
-        write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC).unwrap();
+        write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC_FILE_MODE).unwrap();
         let mounted = File::open(&path).unwrap();
-        write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC).unwrap();
+        write_atomically(&path, b"127.0.0.1 localhost\n", PUBLIC_FILE_MODE).unwrap();
         assert_eq!(mounted.metadata().unwrap().nlink(), 1, "a bind-mounted file is not unlinked");
     }
 
@@ -116,10 +113,10 @@ mod tests {
     fn changed_contents_or_mode_are_written() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("key");
-        write_atomically(&path, b"one", PUBLIC).unwrap();
-        write_atomically(&path, b"one", SECRET).unwrap();
-        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, SECRET);
-        write_atomically(&path, b"two", SECRET).unwrap();
+        write_atomically(&path, b"one", PUBLIC_FILE_MODE).unwrap();
+        write_atomically(&path, b"one", SECRET_FILE_MODE).unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, SECRET_FILE_MODE);
+        write_atomically(&path, b"two", SECRET_FILE_MODE).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"two");
     }
 
@@ -134,7 +131,7 @@ mod tests {
             directory.path().join(format!("config.{}.tmp", std::process::id())),
         )
         .unwrap();
-        write_atomically(&path, b"key", SECRET).unwrap();
+        write_atomically(&path, b"key", SECRET_FILE_MODE).unwrap();
         assert_eq!(fs::read_to_string(&other).unwrap(), "somebody else's");
         assert_eq!(fs::read_to_string(&path).unwrap(), "key");
     }

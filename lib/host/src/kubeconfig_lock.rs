@@ -11,8 +11,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 /// How long to wait for the file's lock. kubectl holds it for a few milliseconds.
-#[deprecated(note = "LOCK_DEADLINE=>KUBECONFIG_LOCK_TIMEOUT")]
-pub const LOCK_DEADLINE: Duration = Duration::from_secs(10);
+pub const KUBECONFIG_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to take the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -21,8 +20,7 @@ pub struct Lock(PathBuf);
 
 impl Lock {
     /// Blocks while another program holds the lock.
-    #[deprecated(note = "take=>acquire")]
-    pub fn take(kubeconfig: &Path, timeout: Duration) -> Result<Self> {
+    pub fn acquire(kubeconfig: &Path, timeout: Duration) -> Result<Self> {
         let mut path = kubeconfig.as_os_str().to_owned();
         path.push(".lock");
         let path = PathBuf::from(path);

@@ -14,8 +14,7 @@ use parking_lot::Mutex;
 /// How long [`Reloading::recent`] may miss a change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval for tasks that must act on a change within a second.
-#[deprecated(note = "POLL=>RELOAD_POLL_INTERVAL")]
-pub const POLL: Duration = Duration::from_millis(500);
+pub const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// File metadata for change detection: device, inode, length and mtime (seconds, nanoseconds).
 pub type Stamp = (u64, u64, u64, i64, i64);
@@ -82,8 +81,7 @@ impl<T: 'static> Reloading<T> {
     }
 
     /// The current value, at the cost of one `stat` for each file.
-    #[deprecated(note = "now=>current")]
-    pub fn now(&self) -> Arc<T> {
+    pub fn current(&self) -> Arc<T> {
         self.checked_within(Duration::ZERO)
     }
 
@@ -150,10 +148,10 @@ mod tests {
         assert!(open(path.clone()).is_err());
         fs::write(&path, "1").unwrap();
         let number = open(path.clone()).unwrap();
-        let first = number.now();
+        let first = number.current();
         fs::write(&path, "invalid").unwrap();
-        assert!(Arc::ptr_eq(&first, &number.now()));
+        assert!(Arc::ptr_eq(&first, &number.current()));
         fs::write(&path, "22").unwrap();
-        assert_eq!((*first, *number.now(), *number.recent()), (1, 22, 22));
+        assert_eq!((*first, *number.current(), *number.recent()), (1, 22, 22));
     }
 }

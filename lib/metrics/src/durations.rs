@@ -11,8 +11,7 @@ use prometheus_client::metrics::{MetricType, TypedMetric};
 
 /// A histogram of durations; clones share it.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Durations=>DurationHistogram")]
-pub struct Durations(Arc<Shared>);
+pub struct DurationHistogram(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -27,7 +26,7 @@ fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl Durations {
+impl DurationHistogram {
     /// Creates a histogram with `count` exponential buckets, starting at `first_bound` with a
     /// factor of 2.
     #[must_use]
@@ -53,11 +52,11 @@ impl Durations {
     }
 }
 
-impl TypedMetric for Durations {
+impl TypedMetric for DurationHistogram {
     const TYPE: MetricType = MetricType::Histogram;
 }
 
-impl EncodeMetric for Durations {
+impl EncodeMetric for DurationHistogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let shared = &*self.0;
         let seconds = |nanoseconds: u64| Duration::from_nanos(nanoseconds).as_secs_f64();
@@ -87,12 +86,12 @@ mod tests {
     use prometheus_client::registry::Registry;
 
     use super::*;
-    use crate::doubling;
+    use crate::doubling_histogram;
 
     #[test]
     fn encoding_matches_prometheus_client_histogram() {
-        let actual = Durations::doubling(Duration::from_micros(100), 5);
-        let reference = doubling(0.0001, 5);
+        let actual = DurationHistogram::doubling(Duration::from_micros(100), 5);
+        let reference = doubling_histogram(0.0001, 5);
         for microseconds in [0, 1, 99, 100, 101, 200, 300, 1600, 1601, 5_000_000] {
             let duration = Duration::from_micros(microseconds);
             actual.observe(duration);
@@ -101,7 +100,7 @@ mod tests {
         let encode = |register: &dyn Fn(&mut Registry)| {
             let mut registry = Registry::default();
             register(&mut registry);
-            crate::text(&registry).unwrap_or_default()
+            crate::encode_registry(&registry).unwrap_or_default()
         };
         let actual = encode(&|registry| registry.register("seconds", "Seconds", actual.clone()));
         assert_eq!(

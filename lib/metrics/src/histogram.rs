@@ -9,22 +9,19 @@ use prometheus_client::metrics::{
 
 /// Creates a labeled histogram family. `new` is called on the first use of each label set.
 #[must_use]
-#[deprecated(note = "histograms=>histogram_family")]
-pub fn histograms<L: Clone + Eq + Hash>(new: fn() -> Histogram) -> Family<L, Histogram> {
+pub fn histogram_family<L: Clone + Eq + Hash>(new: fn() -> Histogram) -> Family<L, Histogram> {
     Family::new_with_constructor(new)
 }
 
 /// Creates a histogram with `count` exponential buckets, starting at `first` with a factor of 2.
 #[must_use]
-#[deprecated(note = "doubling=>doubling_histogram")]
-pub fn doubling(first: f64, count: u16) -> Histogram {
+pub fn doubling_histogram(first: f64, count: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, count))
 }
 
 /// Creates a histogram with the default buckets of the Prometheus Go client, in seconds.
 #[must_use]
-#[deprecated(note = "usual=>default_histogram")]
-pub fn usual() -> Histogram {
+pub fn default_histogram() -> Histogram {
     Histogram::new([0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0])
 }
 
@@ -38,7 +35,7 @@ mod tests {
     fn bounds(histogram: Histogram) -> Vec<String> {
         let mut registry = Registry::default();
         registry.register("seconds", "Seconds", histogram);
-        let output = crate::text(&registry).unwrap_or_default();
+        let output = crate::encode_registry(&registry).unwrap_or_default();
         let bound = |line: &str| {
             Some(line.strip_prefix("seconds_bucket{le=\"")?.split_once('"')?.0.to_owned())
         };
@@ -48,10 +45,10 @@ mod tests {
     #[test]
     fn bucket_bounds_are_encoded_as_decimals() {
         assert_eq!(
-            bounds(doubling(0.001, 5)),
+            bounds(doubling_histogram(0.001, 5)),
             ["0.001", "0.002", "0.004", "0.008", "0.016", "+Inf"]
         );
-        assert_eq!(bounds(usual())[..3], ["0.005", "0.01", "0.025"]);
-        assert_eq!(bounds(usual())[8..], ["2.5", "5.0", "10.0", "+Inf"]);
+        assert_eq!(bounds(default_histogram())[..3], ["0.005", "0.01", "0.025"]);
+        assert_eq!(bounds(default_histogram())[8..], ["2.5", "5.0", "10.0", "+Inf"]);
     }
 }

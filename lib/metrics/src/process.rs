@@ -186,7 +186,7 @@ mod tests {
     fn process_metrics_have_the_standard_names() {
         let mut registry = Registry::default();
         register(&mut registry);
-        let text = crate::text(&registry).expect("a page");
+        let text = crate::encode_registry(&registry).expect("a page");
         for name in [
             "process_cpu_seconds_total ",
             "process_resident_memory_bytes ",

@@ -21,20 +21,18 @@ pub const GO_VERSION: &str = "none";
 
 /// Statistics of the async runtime.
 #[derive(Clone, Copy, Debug, Default)]
-#[deprecated(note = "Tasks=>TaskStats")]
-pub struct Tasks {
+pub struct TaskStats {
     /// Number of spawned tasks that have not finished.
     pub alive: usize,
     /// Number of worker threads.
     pub workers: usize,
 }
 
-static TASKS: OnceLock<fn() -> Tasks> = OnceLock::new();
+static TASKS: OnceLock<fn() -> TaskStats> = OnceLock::new();
 
 /// Sets the function that provides task statistics. Call it from `main`; only the first call has an
 /// effect. Without it, the counts are zero.
-#[deprecated(note = "count_tasks_by=>set_task_stats_source")]
-pub fn count_tasks_by(count: fn() -> Tasks) {
+pub fn set_task_stats_source(count: fn() -> TaskStats) {
     TASKS.get_or_init(|| count);
 }
 
@@ -102,7 +100,7 @@ impl Collector for RuntimeCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let status =
             ProcessStatus::parse(&fs::read_to_string("/proc/self/status").unwrap_or_default());
-        let tasks = TASKS.get().map_or_else(Tasks::default, |count| count());
+        let tasks = TASKS.get().map_or_else(TaskStats::default, |count| count());
         let bytes = status.bytes as f64;
         for (name, help, value) in [
             ("go_goroutines", "Number of live async tasks", tasks.alive as f64),
@@ -172,8 +170,8 @@ mod tests {
     fn task_metrics_come_from_the_registered_callback() {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(RuntimeCollector));
-        count_tasks_by(|| Tasks { alive: 12, workers: 3 });
-        let output = crate::text(&registry).unwrap();
+        set_task_stats_source(|| TaskStats { alive: 12, workers: 3 });
+        let output = crate::encode_registry(&registry).unwrap();
         for line in ["go_goroutines 12", "go_sched_gomaxprocs_threads 3"] {
             assert!(
                 output

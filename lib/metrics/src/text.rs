@@ -10,8 +10,7 @@ use prometheus_client::{encoding, registry::Registry};
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes a registry in the Prometheus text format.
-#[deprecated(note = "text=>encode_registry")]
-pub fn text(registry: &Registry) -> Result<String, Error> {
+pub fn encode_registry(registry: &Registry) -> Result<String, Error> {
     let mut open_metrics = String::new();
     encoding::text::encode(&mut open_metrics, registry)?;
     Ok(from_open_metrics(&open_metrics))
@@ -78,6 +77,6 @@ mod tests {
                     # HELP depth Depth.\n\
                     # TYPE depth gauge\n\
                     depth 0\n";
-        assert_eq!(text(&registry).as_deref(), Ok(output));
+        assert_eq!(encode_registry(&registry).as_deref(), Ok(output));
     }
 }

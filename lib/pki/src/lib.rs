@@ -12,7 +12,7 @@ use std::{net::IpAddr, path::Path, time::SystemTime};
 
 use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SubjectPublicKeyInfo, date_time_ymd,
@@ -21,15 +21,14 @@ use serde_json::json;
 
 /// A certificate and its key.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Pair=>CertificateKeyPair")]
-pub struct Pair {
+pub struct CertificateKeyPair {
     /// Certificate, PEM.
     pub certificate: String,
     /// Private key, PKCS #8 PEM.
     pub key: String,
 }
 
-impl Pair {
+impl CertificateKeyPair {
     /// The key for a kubeconfig. An EC key is converted to SEC 1, because the fabric8 Java client
     /// reads any PKCS #8 key as RSA.
     #[must_use]
@@ -42,9 +41,13 @@ impl Pair {
         write_atomically(
             &directory.join(format!("{name}.crt")),
             self.certificate.as_bytes(),
-            PUBLIC,
+            PUBLIC_FILE_MODE,
         )?;
-        write_atomically(&directory.join(format!("{name}.key")), self.key.as_bytes(), SECRET)
+        write_atomically(
+            &directory.join(format!("{name}.key")),
+            self.key.as_bytes(),
+            SECRET_FILE_MODE,
+        )
     }
 
     /// Reads the files written by [`Pair::write`].
@@ -59,8 +62,7 @@ impl Pair {
 
 /// Subject and SANs of a leaf certificate.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Leaf=>LeafSubject")]
-pub struct Leaf<'a> {
+pub struct LeafSubject<'a> {
     /// The Kubernetes user name.
     pub common_name: &'a str,
     /// The Kubernetes groups.
@@ -72,13 +74,12 @@ pub struct Leaf<'a> {
 }
 
 /// A CA that signs leaf certificates.
-#[deprecated(note = "Authority=>CertificateAuthority")]
-pub struct Authority {
-    pair: Pair,
+pub struct CertificateAuthority {
+    pair: CertificateKeyPair,
     issuer: Issuer<'static, KeyPair>,
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a self-signed CA.
     pub fn generate(common_name: &str) -> Result<Self> {
         let key = KeyPair::generate().context("generate a CA key")?;
@@ -90,13 +91,13 @@ impl Authority {
             KeyUsagePurpose::DigitalSignature,
         ];
         let certificate = parameters.self_signed(&key).context("sign a CA certificate")?;
-        let pair = Pair { certificate: certificate.pem(), key: key.serialize_pem() };
+        let pair = CertificateKeyPair { certificate: certificate.pem(), key: key.serialize_pem() };
         Ok(Self { issuer: Issuer::new(parameters, key), pair })
     }
 
     /// Reads `NAME.crt` and `NAME.key`.
     pub fn read(directory: &Path, name: &str) -> Result<Self> {
-        let pair = Pair::read(directory, name)?;
+        let pair = CertificateKeyPair::read(directory, name)?;
         let invalid = |extension: &str| {
             format!("parse {}", directory.join(format!("{name}.{extension}")).display())
         };
@@ -130,18 +131,18 @@ impl Authority {
 
     /// Generates a key and a client certificate. With SANs, the certificate is also valid for
     /// server authentication.
-    pub fn sign(&self, leaf: &Leaf<'_>) -> Result<Pair> {
+    pub fn sign(&self, leaf: &LeafSubject<'_>) -> Result<CertificateKeyPair> {
         let key = KeyPair::generate().context("generate a key")?;
         let certificate =
             self.sign_leaf(leaf, &key, parameters(leaf.common_name, leaf.organizations)?)?;
-        Ok(Pair { certificate, key: key.serialize_pem() })
+        Ok(CertificateKeyPair { certificate, key: key.serialize_pem() })
     }
 
     /// Signs a certificate like [`Self::sign`], but for a given public key and period. The key and
     /// the result are PEM.
     pub fn issue(
         &self,
-        leaf: &Leaf<'_>,
+        leaf: &LeafSubject<'_>,
         public_key: &str,
         not_before: SystemTime,
         not_after: SystemTime,
@@ -155,7 +156,7 @@ impl Authority {
 
     fn sign_leaf(
         &self,
-        leaf: &Leaf<'_>,
+        leaf: &LeafSubject<'_>,
         key: &impl PublicKeyData,
         mut parameters: CertificateParams,
     ) -> Result<String> {
@@ -237,11 +238,13 @@ mod tests {
     #[test]
     fn leaf_has_expected_subject_key_usage_and_issuer() {
         let directory = tempfile::tempdir().unwrap();
-        let generated = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
-        let read = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+        let generated =
+            CertificateAuthority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+        let read =
+            CertificateAuthority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
         assert_eq!(generated.certificate(), read.certificate());
         let leaf = read
-            .sign(&Leaf {
+            .sign(&LeafSubject {
                 common_name: "system:node:a",
                 organizations: &["system:nodes"],
                 dns_names: &["a".to_owned()],

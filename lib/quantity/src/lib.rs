@@ -39,8 +39,7 @@ impl Quantity {
 
     /// Converts an integer number of units.
     #[must_use]
-    #[deprecated(note = "from_whole=>from_integer")]
-    pub fn from_whole(integer: i64) -> Self {
+    pub fn from_integer(integer: i64) -> Self {
         Self { nano: i128::from(integer) * NANO }
     }
 
@@ -58,8 +57,7 @@ impl Quantity {
 
     /// The value as an integer, rounded away from zero and clamped to `i64`.
     #[must_use]
-    #[deprecated(note = "whole=>value")]
-    pub fn whole(self) -> i64 {
+    pub fn value(self) -> i64 {
         clamp(div_round_up(self.nano, NANO))
     }
 
@@ -250,8 +248,7 @@ fn suffix_error(suffix: &str) -> QuantityError {
 
 /// Returns the canonical string that Kubernetes stores: the same value in its original format
 /// (binary, decimal or exponent), with the largest suffix that gives an integer.
-#[deprecated(note = "canonical=>to_canonical_string")]
-pub fn canonical(text: &str) -> Result<String, QuantityError> {
+pub fn to_canonical_string(text: &str) -> Result<String, QuantityError> {
     let quantity: Quantity = text.parse()?;
     if text.ends_with('i') {
         return Ok(quantity.to_binary());
@@ -305,8 +302,8 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Quantity>().unwrap().milli(), milli, "{text}");
         }
-        assert_eq!("512Mi".parse::<Quantity>().unwrap().whole(), 512 << 20);
-        assert_eq!("1.5Gi".parse::<Quantity>().unwrap().whole(), 3 << 29);
+        assert_eq!("512Mi".parse::<Quantity>().unwrap().value(), 512 << 20);
+        assert_eq!("1.5Gi".parse::<Quantity>().unwrap().value(), 3 << 29);
         for text in ["", "x", "1x", "1.2.3", "--1", "1ee"] {
             assert!(text.parse::<Quantity>().is_err(), "{text}");
         }
@@ -317,13 +314,13 @@ mod tests {
         for (text, whole) in
             [("1e2147483647", i64::MAX), ("0.0000000001e-2147483648", 1), ("0e40", 0)]
         {
-            assert_eq!(text.parse::<Quantity>().unwrap().whole(), whole, "{text}");
+            assert_eq!(text.parse::<Quantity>().unwrap().value(), whole, "{text}");
         }
     }
 
     #[test]
     fn parse_in_range_rejects_what_would_saturate() {
-        assert_eq!(Quantity::parse_in_range("1Ki"), Some(Quantity::from_whole(1024)));
+        assert_eq!(Quantity::parse_in_range("1Ki"), Some(Quantity::from_integer(1024)));
         for text in ["1e40", "1e-100", "1Kib", "--1"] {
             assert_eq!(Quantity::parse_in_range(text), None, "{text}");
         }
@@ -355,7 +352,7 @@ mod tests {
             ("-1024Ki", "-1Mi"),
             ("1E", "1E"),
         ] {
-            assert_eq!(canonical(text).unwrap(), expected, "{text}");
+            assert_eq!(to_canonical_string(text).unwrap(), expected, "{text}");
         }
     }
 

@@ -29,15 +29,13 @@ pub enum Claim {
 impl Claim {
     /// The claim that a route for `host` needs.
     #[must_use]
-    #[deprecated(note = "of_route=>for_route")]
-    pub fn of_route(port: u16, host: &Host) -> Self {
+    pub fn for_route(port: u16, host: &Host) -> Self {
         if *host == Host::Any { Self::CatchAll(port) } else { Self::Host(host.clone()) }
     }
 
     /// The claim that an Ingress's certificate for `host` needs.
     #[must_use]
-    #[deprecated(note = "of_certificate=>for_certificate")]
-    pub fn of_certificate(port: u16, host: &Host) -> Self {
+    pub fn for_certificate(port: u16, host: &Host) -> Self {
         match host {
             Host::Exact(_) => Self::Host(host.clone()),
             Host::OneLabel(domain) | Host::Subdomains(domain) => {
@@ -57,8 +55,7 @@ pub enum Role {
     /// Has the consent of the owner. Becomes an owner if that namespace releases the claim.
     Guest {
         #[serde(rename = "of")]
-        #[deprecated(note = "of=>owner_namespace")]
-        of: String,
+        owner_namespace: String,
     },
     /// Has the consent of a delegate, or is in a delegate's namespace.
     Dependent,

@@ -2,7 +2,7 @@
 
 use std::ops::{Index, IndexMut};
 
-use kontiki_api::quantity::{Quantity, canonical};
+use kontiki_api::quantity::{Quantity, to_canonical_string};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
@@ -33,7 +33,7 @@ impl Resource {
     pub fn parse(self, value: &Value) -> Option<i64> {
         let unit = match self {
             Self::Cpu => Quantity::milli,
-            Self::Memory => Quantity::whole,
+            Self::Memory => Quantity::value,
         };
         Some(unit(quantity(value)?).clamp(-AMOUNT_MAX, AMOUNT_MAX))
     }
@@ -43,8 +43,8 @@ impl Resource {
         match self {
             Self::Cpu => Quantity::from_milli(amount).to_string(),
             Self::Memory => {
-                let text = Quantity::from_whole(amount).to_binary();
-                canonical(&text).unwrap_or(text)
+                let text = Quantity::from_integer(amount).to_binary();
+                to_canonical_string(&text).unwrap_or(text)
             }
         }
     }

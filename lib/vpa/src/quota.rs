@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use kontiki_api::{
     object::Pointer,
-    quota::{AdmitError, Change, Evaluator, List, admit},
+    quota::{AdmitError, Change, Evaluator, ResourceList, admit},
 };
 use serde_json::Value;
 
@@ -16,11 +16,11 @@ pub fn charge(quotas: &mut [Value], pod: &Value, now: Timestamp) -> Result<(), A
         old: &Value::Null,
         is_status: false,
     };
-    let charges: Vec<List> =
+    let charges: Vec<ResourceList> =
         quotas.iter().map(|quota| admit(&change, quota, now)).collect::<Result<_, _>>()?;
     for (quota, mut charge) in quotas.iter_mut().zip(charges) {
         if let Some(used) = quota.at_mut("/status/used") {
-            charge.add_all(&List::parse(Some(&*used)));
+            charge.add_all(&ResourceList::parse(Some(&*used)));
             *used = charge.to_value();
         }
     }

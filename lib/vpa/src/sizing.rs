@@ -129,8 +129,7 @@ struct Totals {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Size {
     /// Index in the pod's `containers`.
-    #[deprecated(note = "container=>container_index")]
-    pub container: usize,
+    pub container_index: usize,
     /// The resource, which determines the unit of the amounts.
     pub resource: Resource,
     /// The request in the pod's spec.
@@ -209,7 +208,7 @@ pub fn sizes(autoscaler: &Autoscaler, pod: &PodSpec, limit_ranges: &[Value]) -> 
                 .or(recommendation.upper_bound[resource])
                 .is_some();
             (min <= max).then_some(Size {
-                container: index,
+                container_index: index,
                 resource,
                 current,
                 request,
@@ -281,7 +280,7 @@ fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> Totals {
             }
         }
         let resized =
-            |index: usize| sizes.iter().find(|size| size.container == index).and_then(new);
+            |index: usize| sizes.iter().find(|size| size.container_index == index).and_then(new);
         let running = pod
             .containers
             .iter()
@@ -298,7 +297,7 @@ fn totals(pod: &PodSpec, resource: Resource, sizes: &[Size]) -> Totals {
 /// Writes sizes into `spec.containers` of a pod, or of a patch that lists the pod's containers.
 pub fn apply(pod: &mut Value, sizes: &[Size]) {
     for size in sizes {
-        let resources = &mut pod["spec"]["containers"][size.container]["resources"];
+        let resources = &mut pod["spec"]["containers"][size.container_index]["resources"];
         resources["requests"][size.resource.name()] = json!(size.resource.format(size.request));
         if let Some(limit) = size.limit {
             resources["limits"][size.resource.name()] = json!(size.resource.format(limit));

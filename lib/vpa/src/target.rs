@@ -38,8 +38,7 @@ impl Reference {
 
 /// Returns the autoscaler that sets the resources of a pod whose controllers are `owners`: the
 /// oldest autoscaler that targets one of the owners and whose update mode is not `Off`.
-#[deprecated(note = "controlling=>find_controlling_autoscaler")]
-pub fn controlling<'a>(
+pub fn find_controlling_autoscaler<'a>(
     autoscalers: impl Iterator<Item = &'a Autoscaler>,
     owners: &[Reference],
 ) -> Option<&'a Autoscaler> {
@@ -79,7 +78,10 @@ mod tests {
             json!([{"kind": "ReplicaSet", "name": "web-1"}, {"kind": "Deployment", "name": "web"}]),
         )
         .unwrap();
-        assert_eq!(controlling(autoscalers.iter(), &owners).unwrap().metadata.name, "b");
-        assert!(controlling(autoscalers.iter(), &owners[..1]).is_none());
+        assert_eq!(
+            find_controlling_autoscaler(autoscalers.iter(), &owners).unwrap().metadata.name,
+            "b"
+        );
+        assert!(find_controlling_autoscaler(autoscalers.iter(), &owners[..1]).is_none());
     }
 }

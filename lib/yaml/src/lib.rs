@@ -23,8 +23,7 @@ pub use typed::{Error, from_slice, from_slice_strict};
 pub use write::encode;
 
 /// Maximum number of duplicate keys reported. Each costs another pass over the document.
-#[deprecated(note = "REPEATED_MAX=>REPORTED_DUPLICATES_MAX")]
-pub const REPEATED_MAX: usize = 10;
+pub const REPORTED_DUPLICATES_MAX: usize = 10;
 /// Bytes that may be reparsed to locate duplicate keys, in addition to one full pass.
 const REPARSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum nesting depth of flow collections. A deeper document is rejected without being parsed.
@@ -35,8 +34,7 @@ const DEPTH_MAX: usize = 1000;
 pub struct Document {
     pub value: Value,
     /// Kubernetes' messages for the first duplicate keys, with line numbers.
-    #[deprecated(note = "repeated=>duplicate_keys")]
-    pub repeated: Vec<String>,
+    pub duplicate_keys: Vec<String>,
 }
 
 /// Combines duplicate key messages into one error message.
@@ -82,7 +80,7 @@ pub fn decode(body: &[u8]) -> Result<Document, DecodeError> {
     let duplicates = locate_duplicates(&pass, |next_pass| {
         parse(next_pass).err().map(|error| (line(&error), error.to_string()))
     });
-    Ok(Document { value, repeated: duplicates })
+    Ok(Document { value, duplicate_keys: duplicates })
 }
 
 /// Makes serde_norway read the syntax of a UTF-8 document as go-yaml does, for a caller that needs
@@ -114,7 +112,7 @@ fn decode_json(text: &[u8]) -> Option<Document> {
     let duplicates = locate_duplicates(&pass, |next_pass| {
         parse(next_pass).err().map(|error| (error.line(), error.to_string()))
     });
-    Some(Document { value, repeated: duplicates })
+    Some(Document { value, duplicate_keys: duplicates })
 }
 
 /// Parses as far as the end of the first document.
@@ -135,8 +133,10 @@ fn locate_duplicates(
     pass: &Pass<'_>,
     fail: impl Fn(&Pass<'_>) -> Option<(usize, String)>,
 ) -> Vec<String> {
-    let count =
-        pass.duplicates().min(REPEATED_MAX).min(1 + REPARSE_BYTES_MAX / pass.text.len().max(1));
+    let count = pass
+        .duplicates()
+        .min(REPORTED_DUPLICATES_MAX)
+        .min(1 + REPARSE_BYTES_MAX / pass.text.len().max(1));
     let describe = |(line, error): (usize, String)| {
         let key = error.get(error.find("key \"")?..error.find(ALREADY_SET)?)?;
         Some(format!("line {line}: {key}{ALREADY_SET}"))
@@ -164,7 +164,7 @@ mod tests {
         ] {
             assert_eq!(
                 decode(text.as_bytes()).unwrap(),
-                Document { value: expected.clone(), repeated: Vec::new() },
+                Document { value: expected.clone(), duplicate_keys: Vec::new() },
                 "{text}"
             );
         }
@@ -265,7 +265,7 @@ mod tests {
             assert!(decode(invalid.as_bytes()).is_err(), "{invalid}");
         }
         assert_eq!(
-            decode(b"a: !!str 1\na: 2").unwrap().repeated,
+            decode(b"a: !!str 1\na: 2").unwrap().duplicate_keys,
             ["line 2: key \"a\" already set in map"]
         );
         assert_eq!(
@@ -287,7 +287,7 @@ mod tests {
                     all:\n  <<: [*one, *other]\n  c: 3\n";
         let document = decode(text.as_bytes()).unwrap();
         assert_eq!(document.value["all"], json!({"a": 1, "b": 1, "c": 3}));
-        assert_eq!(document.repeated, ["line 5: key \"c\" already set in map"]);
+        assert_eq!(document.duplicate_keys, ["line 5: key \"c\" already set in map"]);
         assert!(decode(b"a:\n  <<: 1").unwrap_err().to_string().contains("map merge requires map"));
     }
 
@@ -297,13 +297,16 @@ mod tests {
         let document = decode(text.as_bytes()).unwrap();
         assert_eq!(document.value["spec"]["foo"], 3);
         assert_eq!(
-            unmarshal_error(&document.repeated),
+            unmarshal_error(&document.duplicate_keys),
             "yaml: unmarshal errors:\n  line 6: key \"foo\" already set in map\n  line 7: key \
              \"apiVersion\" already set in map"
         );
         let document = decode(b"{\"a\": 1,\n \"a\": 2}").unwrap();
-        assert_eq!(document.repeated, ["line 2: key \"a\" already set in map"]);
-        assert_eq!(decode("a: 1\n".repeat(1000).as_bytes()).unwrap().repeated.len(), REPEATED_MAX);
+        assert_eq!(document.duplicate_keys, ["line 2: key \"a\" already set in map"]);
+        assert_eq!(
+            decode("a: 1\n".repeat(1000).as_bytes()).unwrap().duplicate_keys.len(),
+            REPORTED_DUPLICATES_MAX
+        );
     }
 
     #[test]

@@ -62,8 +62,8 @@ pub fn from_slice<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
 /// Fails like [`from_slice`], and also on duplicate keys.
 pub fn from_slice_strict<T: DeserializeOwned>(text: &[u8]) -> Result<T, Error> {
     let document = decode(text)?;
-    if !document.repeated.is_empty() {
-        return Err(de::Error::custom(unmarshal_error(&document.repeated)));
+    if !document.duplicate_keys.is_empty() {
+        return Err(de::Error::custom(unmarshal_error(&document.duplicate_keys)));
     }
     T::deserialize(Field { value: &document.value, path: Vec::new(), text })
 }

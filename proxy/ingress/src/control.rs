@@ -38,8 +38,7 @@ const RESPONSE_BYTES_MAX: u32 = 4096;
 pub struct Update {
     /// Whether `shards` replaces the whole table.
     #[serde(rename = "is_complete")]
-    #[deprecated(note = "is_complete=>is_full_sync")]
-    pub is_complete: bool,
+    pub is_full_sync: bool,
     /// All listeners, in the order of the message's file descriptors.
     pub listeners: Vec<Listener>,
     /// Encoded [`kontiki_routes::Shard`]s by name. `None` removes one.

@@ -86,7 +86,7 @@ impl Table {
                 .set_endpoints(addresses, &update.unreachable_addresses);
         }
         let mut index = self.index.write();
-        if update.is_complete {
+        if update.is_full_sync {
             *index = Index::default();
         }
         for (name, shard) in shards {

@@ -78,8 +78,7 @@ pub type HostPort = (Option<IpAddr>, u16, (IpAddr, u16));
 
 /// Converts UDP host ports to frontends.
 #[must_use]
-#[deprecated(note = "of_host_ports=>host_port_frontends")]
-pub fn of_host_ports(node_addresses: &[IpAddr], ports: &[HostPort]) -> Frontends {
+pub fn host_port_frontends(node_addresses: &[IpAddr], ports: &[HostPort]) -> Frontends {
     let mut frontends = Frontends::new();
     for (address, host_port, target) in ports {
         let host_ip = address.filter(|address| !address.is_unspecified());
@@ -196,7 +195,7 @@ mod tests {
             (None, 8125, socket_address("10.244.0.3:8125")),
             (Some("0.0.0.0".parse().unwrap()), 514, socket_address("10.244.0.4:514")),
         ];
-        let current = of_host_ports(&node_addresses, &ports);
+        let current = host_port_frontends(&node_addresses, &ports);
         for (flow, stale) in [
             (flow("192.168.7.1:8125", "10.244.0.2:8125"), true),
             (flow("192.168.7.1:8125", "10.244.0.3:8125"), false),

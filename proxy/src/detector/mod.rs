@@ -18,7 +18,7 @@ use std::{
 };
 
 pub use self::{
-    persisted::Saved,
+    persisted::Persisted,
     sockets::PORT,
     thread::{Options, run},
 };
@@ -28,8 +28,7 @@ use crate::model::Endpoint;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Members {
     /// This node's address.
-    #[deprecated(note = "own=>self_address")]
-    pub own: Ipv4Addr,
+    pub self_address: Ipv4Addr,
     /// The other nodes' addresses.
     pub peers: Vec<Ipv4Addr>,
     /// The size of a full-size probe.
@@ -41,8 +40,7 @@ pub struct Members {
 pub struct Verdicts {
     /// Whether this node responds to its own ICMP probes. If a sysctl or a firewall blocks them,
     /// all other fields are empty.
-    #[deprecated(note = "echo=>is_icmp_working")]
-    pub echo: bool,
+    pub is_icmp_working: bool,
     /// The peers that get no new connections from this node.
     pub unreachable: BTreeSet<Ipv4Addr>,
     /// The monitored peers that neither direct nor indirect probes reach, each with a lower bound
@@ -56,14 +54,13 @@ pub struct Verdicts {
 
 /// The nodes whose endpoints get no new connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[deprecated(note = "Unreachable=>UnreachableNodes")]
-pub struct Unreachable {
+pub struct UnreachableNodes {
     pub names: BTreeSet<String>,
     /// Node IPs, for endpoints without a `nodeName`, such as the API servers.
     pub addresses: BTreeSet<IpAddr>,
 }
 
-impl Unreachable {
+impl UnreachableNodes {
     pub(crate) fn includes(&self, endpoint: &Endpoint) -> bool {
         self.names.contains(&endpoint.node_name)
             || (!self.addresses.is_empty()

@@ -10,16 +10,14 @@ use std::{
 use serde::{Serialize, de::DeserializeOwned};
 
 /// A value that is persisted in a file. Dereferences to the value.
-#[deprecated(note = "Saved=>Persisted")]
-pub struct Saved<T> {
+pub struct Persisted<T> {
     path: PathBuf,
     value: T,
 }
 
-impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
+impl<T: Default + PartialEq + Serialize + DeserializeOwned> Persisted<T> {
     /// Loads the value that the previous process saved, or the default value.
-    #[deprecated(note = "read=>load")]
-    pub fn read(path: &Path) -> Self {
+    pub fn load(path: &Path) -> Self {
         let value = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
         Self { path: path.to_owned(), value: value.unwrap_or_default() }
     }
@@ -38,7 +36,7 @@ impl<T: Default + PartialEq + Serialize + DeserializeOwned> Saved<T> {
     }
 }
 
-impl<T> Deref for Saved<T> {
+impl<T> Deref for Persisted<T> {
     type Target = T;
 
     fn deref(&self) -> &T {

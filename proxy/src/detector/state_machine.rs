@@ -256,7 +256,7 @@ impl Detector {
         let failed =
             self.monitored().filter(|(_, peer)| peer.full_size_misses > PATH_FAILURE_MISSES);
         Verdicts {
-            echo: true,
+            is_icmp_working: true,
             unreachable: self
                 .peers
                 .iter()

@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{
-    Members, Saved, Verdicts,
+    Members, Persisted, Verdicts,
     sockets::{PORT, Sockets},
     state_machine::{Detector, TICK_INTERVAL},
 };
-use crate::failures::{Failures, Part};
+use crate::failures::{Component, Failures};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -46,11 +46,12 @@ struct State {
 
 /// Starts the thread.
 pub fn run(mut options: Options) -> io::Result<()> {
-    let mut state = Saved::read(&options.state_file);
-    let mut verified = Saved::read(&options.peers_file);
+    let mut state = Persisted::load(&options.state_file);
+    let mut verified = Persisted::load(&options.peers_file);
     let thread_main = move || {
         while options.members.has_changed().is_ok() {
-            let self_address = options.members.borrow().as_ref().map(|members| members.own);
+            let self_address =
+                options.members.borrow().as_ref().map(|members| members.self_address);
             match self_address.map(|self_address| (self_address, Sockets::bind(self_address))) {
                 Some((self_address, Ok(sockets))) => {
                     options.run_detector(self_address, &sockets, &mut state, &mut verified)
@@ -62,7 +63,7 @@ pub fn run(mut options: Options) -> io::Result<()> {
                         let failure = format!(
                             "cannot open ICMP and UDP port {PORT} on {self_address}: {error}"
                         );
-                        options.failures.set(Part::Detector, failure);
+                        options.failures.set(Component::Detector, failure);
                     }
                     options.publish(Verdicts::default());
                     std::thread::sleep(SAVE_INTERVAL);
@@ -80,10 +81,10 @@ impl Options {
         &mut self,
         self_address: Ipv4Addr,
         sockets: &Sockets,
-        state: &mut Saved<State>,
-        verified: &mut Saved<Vec<Ipv4Addr>>,
+        state: &mut Persisted<State>,
+        verified: &mut Persisted<Vec<Ipv4Addr>>,
     ) {
-        self.failures.clear(Part::Detector);
+        self.failures.clear(Component::Detector);
         let mut detector = Detector::new(
             self_address,
             verified.iter().copied().collect(),
@@ -101,7 +102,7 @@ impl Options {
                     .members
                     .borrow_and_update()
                     .clone()
-                    .filter(|members| members.own == self_address)
+                    .filter(|members| members.self_address == self_address)
                 else {
                     return;
                 };

@@ -25,7 +25,7 @@ use super::{
     routing::Router,
     settings::{ClusterDns, ConfigMapData, Settings},
 };
-use crate::{Options, failures::Part};
+use crate::{Options, failures::Component};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-dns";
@@ -97,8 +97,9 @@ impl<'a> Loader<'a> {
             let is_reported =
                 rejected.as_ref().is_some_and(|rejected| Arc::ptr_eq(rejected, &config_map));
             if !is_reported
-                && let Err(error) =
-                    options.failures.record(Part::DnsConfiguration, self.update(&config_map).await)
+                && let Err(error) = options
+                    .failures
+                    .record(Component::DnsConfiguration, self.update(&config_map).await)
             {
                 report_invalid(&recorder, &config_map, &format!("{error:#}"));
                 rejected = Some(config_map);

@@ -2,7 +2,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use kontiki_metrics::doubling;
+use kontiki_metrics::doubling_histogram;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, histogram::Histogram},
@@ -32,7 +32,7 @@ struct ResponseLabels {
 
 static REQUESTS: LazyLock<Family<RequestLabels, Counter>> = LazyLock::new(Family::default);
 static RESPONSES: LazyLock<Family<ResponseLabels, Counter>> = LazyLock::new(Family::default);
-static REQUEST_DURATION: LazyLock<Histogram> = LazyLock::new(|| doubling(0.000_25, 16));
+static REQUEST_DURATION: LazyLock<Histogram> = LazyLock::new(|| doubling_histogram(0.000_25, 16));
 static CACHE_HITS: LazyLock<Counter> = LazyLock::new(Counter::default);
 static CACHE_MISSES: LazyLock<Counter> = LazyLock::new(Counter::default);
 static FORWARDED: LazyLock<Counter> = LazyLock::new(Counter::default);

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     Error, Options,
-    failures::{Failures, Part},
+    failures::{Component, Failures},
     http,
     index::Index,
 };
@@ -86,7 +86,8 @@ async fn bind_and_serve(
 ) {
     let mut last_logged_error = String::new();
     loop {
-        match failures.record(Part::DnsServer, Server::bind(address, handler.clone(), holder).await)
+        match failures
+            .record(Component::DnsServer, Server::bind(address, handler.clone(), holder).await)
         {
             Ok(server) => return server.serve(holder, failures, cancel.clone()).await,
             Err(error) if error.to_string() == last_logged_error => {}
@@ -208,7 +209,7 @@ async fn maintain_address(address: Ipv4Addr, interval: Duration, failures: Failu
             .await
             .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
         let restored = if is_missing { set_address("replace", address).await } else { Ok(()) };
-        if let Err(error) = failures.record(Part::DnsServer, restored) {
+        if let Err(error) = failures.record(Component::DnsServer, restored) {
             tracing::warn!(
                 error = format!("{error:#}"),
                 "the DNS server's address is missing, so this node's pods cannot resolve names"

@@ -7,7 +7,7 @@ use std::{
 
 use crate::{
     index::Index,
-    model::{Endpoint, Service, Slice},
+    model::{Endpoint, EndpointSlice, Service},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -67,7 +67,7 @@ pub struct Zone<'a> {
 struct PublishedEndpoint<'a> {
     address: IpAddr,
     hostname: String,
-    slice: &'a Slice,
+    slice: &'a EndpointSlice,
 }
 
 fn matches_query_type(query_type: QueryType, address: &IpAddr) -> bool {

@@ -26,10 +26,10 @@ pub(crate) use self::update::ShardRecord;
 use self::{process::Process, update::Dirty};
 use crate::{
     Options,
-    failures::Part,
+    failures::Component,
     http,
     index::{Index, Key},
-    model::{Node, Slice},
+    model::{EndpointSlice, Node},
 };
 
 /// Interval of retries and of the proxy's liveness check.
@@ -63,7 +63,7 @@ impl Changes {
 pub(crate) struct Caches {
     pub index: Arc<RwLock<Index>>,
     pub changes: Arc<Changes>,
-    pub slices: Reflector<Slice>,
+    pub slices: Reflector<EndpointSlice>,
     pub node: Reflector<Node>,
 }
 
@@ -158,10 +158,10 @@ impl<'a> Ingress<'a> {
     }
 
     /// Fills the index if neither the Service proxy nor the DNS server does.
-    fn watch_slices(&self, cancel: &CancellationToken) -> Reflector<Slice> {
+    fn watch_slices(&self, cancel: &CancellationToken) -> Reflector<EndpointSlice> {
         let index = Arc::clone(&self.caches.index);
         let changes = Arc::clone(&self.caches.changes);
-        let on_slice = move |change: &Change<Slice>| {
+        let on_slice = move |change: &Change<EndpointSlice>| {
             let keys = index.write().set_slice(
                 &change.key.name,
                 change.old.as_deref(),
@@ -205,6 +205,6 @@ impl<'a> Ingress<'a> {
 
     fn report(&self, served_ports: BTreeSet<u16>, result: anyhow::Result<()>) {
         self.served_ports.send_if_modified(|before| before.replace(served_ports) != *before);
-        drop(self.options.failures.record(Part::Ingress, result));
+        drop(self.options.failures.record(Component::Ingress, result));
     }
 }

@@ -9,7 +9,7 @@ use kontiki_routes::Listener;
 use super::update::ShardRecord;
 use crate::{
     ports::{Conflict, Ledger, claims::ClaimKind},
-    reserved::Reserved,
+    reserved::ReservedPorts,
 };
 
 const DNS_PORT: u16 = 53;
@@ -19,7 +19,7 @@ const DNS_PORT: u16 = 53;
 pub fn select(
     records: &[Arc<ShardRecord>],
     ledger: &Ledger,
-    reserved: &Reserved,
+    reserved: &ReservedPorts,
 ) -> (Vec<Listener>, Vec<String>) {
     let mut tls_by_port = BTreeMap::<u16, bool>::new();
     for listener in records.iter().flat_map(|record| &record.listeners) {
@@ -58,8 +58,8 @@ mod tests {
 
     #[test]
     fn only_listeners_whose_ports_the_proxy_holds_are_served() {
-        let mut claims = claims::of_ingress([(80, "n"), (81, "n"), (6443, "n")]);
-        claims.push(Claim::of_program(Port::new("TCP", 81), Scope::All));
+        let mut claims = claims::ingress_claims([(80, "n"), (81, "n"), (6443, "n")]);
+        claims.push(Claim::for_program(Port::new("TCP", 81), Scope::All));
         let ledger = Ledger::decide(Some(&Ledger::default()), claims, Instant::now());
         let records = [80, 81, 82, 6443].map(|port| {
             Arc::new(record(&json!({ "listeners": [{ "port": port, "tls": false }] })))
@@ -67,7 +67,7 @@ mod tests {
         let (listeners, problems) = select(
             &records,
             &ledger,
-            &Reserved { ports: vec![("TCP", 6443)], ..Reserved::default() },
+            &ReservedPorts { ports: vec![("TCP", 6443)], ..ReservedPorts::default() },
         );
         assert_eq!(listeners, [Listener { port: 80, tls: false }]);
         assert_eq!(

@@ -90,7 +90,7 @@ pub fn build(
         .filter(|(key, _)| dirty.is_some_and(|dirty| dirty.services.contains(key)))
         .chain(changed_shard_services)
         .collect();
-    let mut update = Update { is_complete: dirty.is_none(), listeners, ..Update::default() };
+    let mut update = Update { is_full_sync: dirty.is_none(), listeners, ..Update::default() };
     let index = index.read();
     for (key, port) in services {
         let service_port = model::ServicePort {
@@ -138,7 +138,7 @@ pub mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{detector::Unreachable, index::tests::slice};
+    use crate::{detector::UnreachableNodes, index::tests::slice};
 
     pub fn record(shard: &Value) -> ShardRecord {
         records::encode(RECORD_KIND, "a", shard).unwrap().try_into().unwrap()
@@ -174,9 +174,9 @@ pub mod tests {
         };
         assert_eq!(describe_update(None), "1 Some([10.0.0.1:8080, 10.0.0.2:8080]) []");
         assert_eq!(describe_update(Some(Dirty::default())), "0 None []");
-        let affected = index.write().set_unreachable(Arc::new(Unreachable {
+        let affected = index.write().set_unreachable(Arc::new(UnreachableNodes {
             names: ["b".to_owned()].into(),
-            ..Unreachable::default()
+            ..UnreachableNodes::default()
         }));
         assert_eq!(
             describe_update(Some(Dirty {

@@ -42,7 +42,7 @@ use self::{
 use crate::{
     Error, base,
     endpoints::Family,
-    failures::{Failures, Part},
+    failures::{Component, Failures},
     index::Key,
     nft,
     ruleset::State,
@@ -111,8 +111,7 @@ impl Policies {
     /// Starts watching NetworkPolicies; [`Policies::run`] enforces them. Pods have the IP families
     /// of `node_addresses`, and `dns` is the address of the cluster DNS.
     #[must_use]
-    #[deprecated(note = "follow=>start")]
-    pub fn follow(
+    pub fn start(
         client: &Client,
         node: &str,
         node_addresses: &[IpAddr],
@@ -120,7 +119,7 @@ impl Policies {
         checkpoints: PathBuf,
         cancel: &CancellationToken,
     ) -> Arc<Self> {
-        let families = node_addresses.iter().map(Family::of).collect();
+        let families = node_addresses.iter().map(Family::from_address).collect();
         let changes = Arc::<PendingChanges>::default();
         let policies =
             reflector(client, NETWORK_POLICIES, &checkpoints, &changes, request_full_sync, cancel);
@@ -156,8 +155,7 @@ impl Policies {
     /// Whether any policy selects a pod with these labels. Always true until the policies are
     /// synced.
     #[must_use]
-    #[deprecated(note = "concern=>selects_pod")]
-    pub fn concern(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
+    pub fn selects_pod(&self, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
         let policies = self.policies.in_namespace(namespace);
         !self.policies.is_synced()
             || policies.iter().any(|policy| policy.spec.pod_selector.matches(labels))
@@ -184,7 +182,7 @@ impl Policies {
     pub async fn run(&self, failures: &Failures, cancel: &CancellationToken) {
         let failures = failures.clone();
         tokio::select! {
-            () = self.sync_loop(async move |script| failures.record(Part::Policies, nft::apply(&script).await), nft::CHECK_INTERVAL) => {}
+            () = self.sync_loop(async move |script| failures.record(Component::Policies, nft::apply(&script).await), nft::CHECK_INTERVAL) => {}
             () = cancel.cancelled() => {}
         }
     }
@@ -424,7 +422,7 @@ impl Table {
                 desired.entry(previous_key.clone()).or_default();
             }
         }
-        let script = self.state.change(desired.into_iter().collect());
+        let script = self.state.update(desired.into_iter().collect());
         if self.state.is_empty() {
             let table = table_name(self.family);
             let may_have_existed = self.exists_in_kernel.replace(false) != Some(false);

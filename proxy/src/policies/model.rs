@@ -228,7 +228,7 @@ impl Pod {
     /// Returns the pod's IP in `family`.
     #[must_use]
     pub fn address(&self, family: Family) -> Option<IpAddr> {
-        self.addresses().find(|address| Family::of(address) == family)
+        self.addresses().find(|address| Family::from_address(address) == family)
     }
 
     /// Resolves a named port to its numbers.

@@ -15,12 +15,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    claims::{self, Claim, ClaimKind, Pod, Scope},
+    claims::{self, Claim, ClaimKind, PodClaims, Scope},
     ledger::Ledger,
     sockets,
 };
 use crate::{
-    Options, failures::Part, index::Key, ingress::ShardRecord, model::Node, proxier::Proxier,
+    Options, failures::Component, index::Key, ingress::ShardRecord, model::Node, proxier::Proxier,
 };
 
 /// How long a decision waits for a cache. After that, the ledger stands in for the cache.
@@ -39,7 +39,7 @@ struct Arbiter<'a> {
     sources: Sources<'a>,
     /// Only the Services that have claims.
     services: BTreeMap<Key, Vec<Claim>>,
-    pods: Option<Reflector<Pod>>,
+    pods: Option<Reflector<PodClaims>>,
 }
 
 /// Never returns.
@@ -69,7 +69,8 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
         if is_due && !cancel.is_cancelled() {
             let result =
                 arbiter.decide().await.context("cannot read the machine's listening ports");
-            let is_stable = options.failures.record(Part::Sockets, result).unwrap_or(false);
+            let is_stable =
+                options.failures.record(Part::ListeningSockets, result).unwrap_or(false);
             next_poll = (!is_stable).then(|| Instant::now() + super::poll_interval());
         }
         tokio::select! {
@@ -81,13 +82,13 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
     std::future::pending::<()>().await;
 }
 
-fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<Pod> {
+fn watch_pods(options: &Options, cancel: &CancellationToken) -> Reflector<PodClaims> {
     let selector = ReflectorOptions {
         field_selector: format!("spec.nodeName={}", options.node_name),
         ..ReflectorOptions::default()
     };
     let ports = Arc::clone(&options.ports);
-    let on_change = move |change: &Change<Pod>| {
+    let on_change = move |change: &Change<PodClaims>| {
         if change.old != change.new
             && change.old.iter().chain(&change.new).any(|pod| !pod.0.is_empty())
         {
@@ -113,7 +114,7 @@ impl Arbiter<'_> {
                 .sources
                 .proxier
                 .service(&key)
-                .map(|service| claims::of_service(&service, &node_addresses))
+                .map(|service| claims::service_claims(&service, &node_addresses))
                 .unwrap_or_default();
             has_changed |= self.services.remove(&key).unwrap_or_default() != claims;
             self.services.extend((!claims.is_empty()).then_some((key, claims)));
@@ -161,7 +162,7 @@ impl Arbiter<'_> {
         let shard_ports = records
             .iter()
             .flat_map(|record| record.ports.iter().map(|port| (*port, record.namespace.as_str())));
-        let mut claims = claims::of_ingress(shard_ports);
+        let mut claims = claims::ingress_claims(shard_ports);
         // The proxy keeps a port until it has closed the socket, which would otherwise be taken for
         // a program's.
         let served_ports = self.sources.served_ports.borrow().clone();

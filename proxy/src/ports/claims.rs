@@ -37,8 +37,7 @@ pub enum Scope {
 
 impl Scope {
     #[must_use]
-    #[deprecated(note = "of=>from_address")]
-    pub fn of(address: IpAddr) -> Self {
+    pub fn from_address(address: IpAddr) -> Self {
         let address = address.to_canonical();
         if address.is_unspecified() { Self::All } else { Self::Address(address) }
     }
@@ -103,8 +102,7 @@ pub(super) enum Owner<'a> {
 
 impl Claim {
     #[must_use]
-    #[deprecated(note = "of_program=>for_program")]
-    pub fn of_program(port: Port, scope: Scope) -> Self {
+    pub fn for_program(port: Port, scope: Scope) -> Self {
         Self::for_object(&ObjectMeta::default(), ClaimKind::Program, port, scope)
     }
 
@@ -142,8 +140,7 @@ impl Claim {
 /// `node_addresses` are the node's internal and external addresses. The result has a claim for
 /// every external IP, wherever it is.
 #[must_use]
-#[deprecated(note = "of_service=>service_claims")]
-pub fn of_service(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim> {
+pub fn service_claims(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim> {
     let mut claims = Vec::new();
     let mut add = |kind, port: Port, scope| {
         claims.push(Claim::for_object(&service.metadata, kind, port, scope))
@@ -189,8 +186,7 @@ pub fn of_service(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim> {
 
 /// `shard_ports` has each port of each shard of the routing table, with the shard's namespace.
 #[must_use]
-#[deprecated(note = "of_ingress=>ingress_claims")]
-pub fn of_ingress<'a>(shard_ports: impl IntoIterator<Item = (u16, &'a str)>) -> Vec<Claim> {
+pub fn ingress_claims<'a>(shard_ports: impl IntoIterator<Item = (u16, &'a str)>) -> Vec<Claim> {
     let mut ports = BTreeMap::new();
     for (port, namespace) in shard_ports {
         let sole_namespace = ports.entry(port).or_insert(namespace);
@@ -207,8 +203,7 @@ pub fn of_ingress<'a>(shard_ports: impl IntoIterator<Item = (u16, &'a str)>) -> 
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "PodFields")]
-#[deprecated(note = "Pod=>PodClaims")]
-pub struct Pod(pub Vec<Claim>);
+pub struct PodClaims(pub Vec<Claim>);
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -252,7 +247,7 @@ struct ContainerPort {
     host_ip: String,
 }
 
-impl From<PodFields> for Pod {
+impl From<PodFields> for PodClaims {
     fn from(PodFields { metadata, spec, status }: PodFields) -> Self {
         if matches!(status.phase.as_str(), "Succeeded" | "Failed") {
             return Self::default();
@@ -267,7 +262,7 @@ impl From<PodFields> for Pod {
                     Scope::All,
                 );
             }
-            let scope = port.host_ip.parse().map_or(Scope::All, Scope::of);
+            let scope = port.host_ip.parse().map_or(Scope::All, Scope::from_address);
             Claim::for_object(
                 &metadata,
                 ClaimKind::HostPort,

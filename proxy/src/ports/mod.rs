@@ -28,9 +28,9 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::arbiter::Sources;
-use self::claims::{Claim, ClaimKind, Pod};
+use self::claims::{Claim, ClaimKind, PodClaims};
 pub use self::ledger::{Conflict, Ledger};
-use crate::{Options, failures::Part, index::Key};
+use crate::{Options, failures::Component, index::Key};
 
 const LEDGER_FILE: &str = "ports.json";
 /// A checkpoint that every version writes.
@@ -111,7 +111,7 @@ impl Ports {
     /// Waits a bounded time for the decision about a pod's ports. Only a `hostPort` is refused: a
     /// pod with `hostNetwork` takes no traffic from another owner, and waits only so that its
     /// sockets are not taken for a program's.
-    pub async fn admit(&self, pod: &Pod) -> Result<(), AdmissionError> {
+    pub async fn admit(&self, pod: &PodClaims) -> Result<(), AdmissionError> {
         self.watch_pods();
         let conflict = |ledger: &Ledger, claim: &Claim| {
             ledger.conflicts.iter().find(|conflict| conflict.loser == *claim).cloned()
@@ -164,7 +164,7 @@ async fn save_changes(options: &Options) {
             let result = write.await.unwrap_or_else(|error| Err(io::Error::other(error)));
             let result =
                 result.with_context(|| format!("cannot save {}", options.ports.file.display()));
-            let Ok(json) = options.failures.record(Part::PortLedger, result) else {
+            let Ok(json) = options.failures.record(Component::PortLedger, result) else {
                 tokio::time::sleep(poll_interval()).await;
                 continue;
             };

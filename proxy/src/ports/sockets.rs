@@ -68,9 +68,9 @@ fn parse_socket(protocol: &str, text: &str) -> Option<Claim> {
         Ok(octets) => IpAddr::from(octets),
         Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
     };
-    Some(Claim::of_program(
+    Some(Claim::for_program(
         Port::new(protocol, u16::from_str_radix(port, 16).ok()?),
-        Scope::of(address),
+        Scope::from_address(address),
     ))
 }
 
@@ -102,12 +102,12 @@ mod tests {
         let loopback = Scope::Address(Ipv4Addr::LOCALHOST.into());
         let mut found = find_listeners(&ports).unwrap();
         found.retain(|claim| claim.scope == loopback);
-        assert_eq!(found, listeners.map(|port| Claim::of_program(port, loopback)));
+        assert_eq!(found, listeners.map(|port| Claim::for_program(port, loopback)));
     }
 
     #[test]
     fn ipv6_wildcard_covers_all_addresses() {
         let claim = parse_socket("TCP", "00000000000000000000000000000000:0016");
-        assert_eq!(claim, Some(Claim::of_program(Port::new("TCP", 22), Scope::All)));
+        assert_eq!(claim, Some(Claim::for_program(Port::new("TCP", 22), Scope::All)));
     }
 }

@@ -17,7 +17,7 @@ const NODE_ADDRESS: [u8; 4] = [192, 0, 2, 1];
 fn service(namespace: &str, spec: Value, status: Value) -> Vec<Claim> {
     let service =
         json!({"metadata": {"namespace": namespace, "name": "s"}, "spec": spec, "status": status});
-    claims::of_service(&Service::deserialize(service).unwrap(), &[NODE_ADDRESS.into()])
+    claims::service_claims(&Service::deserialize(service).unwrap(), &[NODE_ADDRESS.into()])
 }
 
 fn external_ip(namespace: &str, address: &str) -> Vec<Claim> {
@@ -55,17 +55,20 @@ fn pod(namespace: &str, has_host_network: bool) -> Vec<Claim> {
         "hostNetwork": has_host_network,
         "containers": [{"ports": [{"containerPort": 80, "hostPort": 80}]}],
     });
-    Pod::deserialize(json!({"metadata": {"namespace": namespace, "name": "p"}, "spec": spec}))
+    PodClaims::deserialize(json!({"metadata": {"namespace": namespace, "name": "p"}, "spec": spec}))
         .unwrap()
         .0
 }
 
 fn program(address: &str) -> Vec<Claim> {
-    vec![Claim::of_program(Port::new("TCP", 80), Scope::of(address.parse::<IpAddr>().unwrap()))]
+    vec![Claim::for_program(
+        Port::new("TCP", 80),
+        Scope::from_address(address.parse::<IpAddr>().unwrap()),
+    )]
 }
 
 fn ingress(namespaces: &[&str]) -> Vec<Claim> {
-    claims::of_ingress(namespaces.iter().map(|namespace| (80, *namespace)))
+    claims::ingress_claims(namespaces.iter().map(|namespace| (80, *namespace)))
 }
 
 fn decide(previous: &Ledger, claims: &[&[Claim]], now: Instant) -> Ledger {
@@ -196,7 +199,8 @@ fn upgraded_node_keeps_the_ports_as_they_were_served() {
 #[tokio::test(start_paused = true)]
 async fn pod_is_admitted_only_to_a_host_port_that_its_namespace_holds() {
     let ports = Ports::default();
-    let admit = async |claims| ports.admit(&Pod(claims)).await.map_err(|error| error.to_string());
+    let admit =
+        async |claims| ports.admit(&PodClaims(claims)).await.map_err(|error| error.to_string());
     ports.ledger.send_replace(Some(Arc::new(in_order(
         &pod("a", false),
         &[pod("b", false), pod("b", true)].concat(),

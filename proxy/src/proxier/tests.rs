@@ -12,7 +12,7 @@ fn proxier(index: Index) -> Proxier {
     Proxier {
         unreachable: watch::channel(Arc::default()).1,
         failures: Failures::default(),
-        reserved: Reserved::default(),
+        reserved: ReservedPorts::default(),
         all_node_addresses: watch::channel(Arc::default()).1,
         index: Arc::new(RwLock::new(index)),
         pending: Arc::default(),

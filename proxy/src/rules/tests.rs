@@ -26,7 +26,7 @@ fn node_context() -> NodeContext {
         pod_cidr: "10.244.0.0/16".into(),
         dns_address: "10.96.0.10".parse().ok(),
         loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
-        reserved: Reserved::default(),
+        reserved: ReservedPorts::default(),
         ports: None,
     }
 }
@@ -220,8 +220,8 @@ fn cluster_ip_without_endpoints_cannot_be_captured_by_an_external_ip() {
         json!({"clusterIP": "10.96.0.8", "externalIPs": ["10.96.0.7"]}),
         two_endpoints(),
     );
-    state.change(vec![(key("a"), other)]);
-    let script = state.change(vec![(key("web"), build_fragment(json!({}), json!([])))]);
+    state.update(vec![(key("a"), other)]);
+    let script = state.update(vec![(key("web"), build_fragment(json!({}), json!([])))]);
     assert!(
         script.contains("add element ip kontiki services { 10.96.0.7 . tcp . 80 : return }"),
         "{script}"
@@ -277,8 +277,8 @@ fn affinity_sets_survive_endpoint_and_timeout_changes() {
     assert_eq!(both.sets.len(), 2);
     assert!(one.sets.iter().all(|(name, declaration)| both.sets.get(name) == Some(declaration)));
     let mut state = State::new("ip kontiki");
-    state.change(vec![(key("web"), both)]);
-    let script = state.change(vec![(key("web"), build_fragment(affinity(90), two_endpoints()))]);
+    state.update(vec![(key("web"), both)]);
+    let script = state.update(vec![(key("web"), build_fragment(affinity(90), two_endpoints()))]);
     assert_eq!(script.matches("saddr timeout 90s").count(), 2, "{script}");
     assert!(!script.contains(" set "), "the affinity sets must not be recreated: {script}");
 }
@@ -301,7 +301,7 @@ pub(crate) fn run_with_ruleset(script: &str, program: &str) -> String {
 fn full_script(services: &[(Value, Value)]) -> String {
     let mut state = State::new("ip kontiki");
     for (number, (extra, endpoints)) in services.iter().enumerate() {
-        state.change(vec![(
+        state.update(vec![(
             key(&number.to_string()),
             build_fragment(extra.clone(), endpoints.clone()),
         )]);
@@ -338,14 +338,14 @@ fn kernel_accepts_every_kind_of_service() {
     .into_iter()
     .enumerate()
     {
-        let full = state.change(vec![(
+        let full = state.update(vec![(
             key(&number.to_string()),
             build_fragment(extra.clone(), two_endpoints()),
         )]);
         let empty = state
-            .change(vec![(key(&number.to_string()), build_fragment(extra.clone(), json!([])))]);
+            .update(vec![(key(&number.to_string()), build_fragment(extra.clone(), json!([])))]);
         let refilled =
-            state.change(vec![(key(&number.to_string()), build_fragment(extra, two_endpoints()))]);
+            state.update(vec![(key(&number.to_string()), build_fragment(extra, two_endpoints()))]);
         // Apply each script as a separate transaction, as the proxy does.
         script += &format!(
             "nft -f - <<'END'\n\
@@ -475,7 +475,7 @@ fn loopback_load_balancer_routes_tcp_and_udp_and_rejects_unassigned_ports() {
         "status": {"loadBalancer": {"ingress": ingress}},
     });
     let mut state = State::new("ip kontiki");
-    state.change(vec![(
+    state.update(vec![(
         key("web"),
         build_fragment(service, json!([{"addresses": ["10.244.0.3"], "nodeName": "b"}])),
     )]);

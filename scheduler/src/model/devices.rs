@@ -172,7 +172,12 @@ impl Device {
             .iter()
             .map(|(name, capacity)| (name.as_str(), capacity.value.as_str()))
             .collect();
-        Selectable { driver, is_shared: self.is_shared(), attributes: &self.attributes, capacity }
+        Selectable {
+            driver,
+            allow_multiple_allocations: self.is_shared(),
+            attributes: &self.attributes,
+            capacity,
+        }
     }
 
     /// Whether the device can be allocated to several claims at once.

@@ -30,7 +30,7 @@ pub(super) fn requests(spec: &RawSpec) -> Vec<ExtendedRequest> {
             resources.filter(|(_, (name, _))| name.contains('/'))
         {
             let amount =
-                amount.as_str().and_then(|text| text.parse().ok()).map_or(0, Quantity::whole);
+                amount.as_str().and_then(|text| text.parse().ok()).map_or(0, Quantity::value);
             if amount > 0 {
                 requests.push(ExtendedRequest {
                     container_index,

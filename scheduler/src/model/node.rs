@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_api::{kinds::pod::resources::Amounts, quantity::Quantity, taint::Taint};
+use kontiki_api::{kinds::pod::resources::ResourceQuantities, quantity::Quantity, taint::Taint};
 use serde::{Deserialize, Deserializer};
 
 use super::{
@@ -67,8 +67,8 @@ impl<'de> Deserialize<'de> for Allocatable {
         let parsed = quantities
             .into_iter()
             .filter_map(|(name, text)| Some((name, text.parse::<Quantity>().ok()?)));
-        let amounts: Amounts = parsed.collect();
-        let pods = amounts.get("pods").map_or(0, |pods| pods.whole());
+        let amounts: ResourceQuantities = parsed.collect();
+        let pods = amounts.get("pods").map_or(0, |pods| pods.value());
         Ok(Self { amounts: Requests::from(&amounts), pods })
     }
 }

@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use kontiki_api::{
     kinds::pod::{
         features,
-        resources::{Amounts, pod_requests, pod_requests_or},
+        resources::{ResourceQuantities, pod_requests, pod_requests_with_defaults},
     },
     node_selector::{NodeSelectorTerm, RequiredNodeAffinity},
     taint::{NO_EXECUTE, NO_SCHEDULE, Taint, Toleration, untolerated},
@@ -339,10 +339,10 @@ fn is_relevant(volume: &Value) -> bool {
 }
 
 /// Requests assumed in scoring for a container without any: 100m CPU and 200 MiB.
-static SCORE_DEFAULTS: LazyLock<Amounts> = LazyLock::new(|| {
+static SCORE_DEFAULTS: LazyLock<ResourceQuantities> = LazyLock::new(|| {
     let cpu = kontiki_api::quantity::Quantity::from_milli(100);
-    let memory = kontiki_api::quantity::Quantity::from_whole(200 << 20);
-    Amounts::from([("cpu".to_owned(), cpu), ("memory".to_owned(), memory)])
+    let memory = kontiki_api::quantity::Quantity::from_integer(200 << 20);
+    ResourceQuantities::from([("cpu".to_owned(), cpu), ("memory".to_owned(), memory)])
 });
 
 /// `spec` is the JSON of `raw`, with the requests that apply during a resize.
@@ -354,14 +354,14 @@ fn pod_spec(raw: RawSpec, spec: &Value, metadata: &Meta) -> PodSpec {
     let container_images =
         containers.iter().chain(&init_containers).map(|container| &container.image);
     let images = container_images.chain(volumes.iter().map(|volume| &volume.image.reference));
-    let non_zero = Requests::from(&pod_requests_or(spec, &SCORE_DEFAULTS));
+    let non_zero = Requests::from(&pod_requests_with_defaults(spec, &SCORE_DEFAULTS));
     let common = CommonSpec {
         scheduler_name: raw.scheduler_name,
         group: raw.scheduling_group.pod_group_name,
         priority: raw.priority,
         never_preempts: raw.preemption_policy == PreemptionPolicy::Never,
         gated: !raw.scheduling_gates.is_empty(),
-        node_affinity: RequiredNodeAffinity::of(spec),
+        node_affinity: RequiredNodeAffinity::from_pod_spec(spec),
         preferred_nodes: affinity.node_affinity.preferred_terms(),
         pod_affinity: PodAffinity::new(affinity.pod_affinity, namespace),
         pod_anti_affinity: PodAffinity::new(affinity.pod_anti_affinity, namespace),
@@ -386,7 +386,7 @@ fn pod_spec(raw: RawSpec, spec: &Value, metadata: &Meta) -> PodSpec {
             .collect(),
         disks: volumes.iter().filter_map(Volume::disk).collect(),
         local_volumes: volumes.iter().filter_map(Volume::local_volume_name).collect(),
-        features: features::needed(spec),
+        features: features::required_by_spec(spec),
     };
     PodSpec { node_name: raw.node_name, common: common.into() }
 }

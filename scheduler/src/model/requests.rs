@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_api::kinds::pod::resources::Amounts;
+use kontiki_api::kinds::pod::resources::ResourceQuantities;
 
 /// Resource amounts, with dedicated fields for the common resources and a map for the rest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,18 +33,18 @@ impl NonZeroRequests {
     }
 }
 
-impl From<&Amounts> for Requests {
-    fn from(amounts: &Amounts) -> Self {
+impl From<&ResourceQuantities> for Requests {
+    fn from(amounts: &ResourceQuantities) -> Self {
         let mut requests = Self::default();
         for (name, amount) in amounts {
             match name.as_str() {
                 "cpu" => requests.milli_cpu = amount.milli(),
-                "memory" => requests.memory = amount.whole(),
-                "ephemeral-storage" => requests.ephemeral_storage = amount.whole(),
+                "memory" => requests.memory = amount.value(),
+                "ephemeral-storage" => requests.ephemeral_storage = amount.value(),
                 "pods" => {}
                 _ if amount.is_zero() => {}
                 _ => {
-                    requests.others.insert(name.clone(), amount.whole());
+                    requests.others.insert(name.clone(), amount.value());
                 }
             }
         }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_api::{kinds::pod::resources::Amounts, quantity::Quantity};
+use kontiki_api::{kinds::pod::resources::ResourceQuantities, quantity::Quantity};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -35,12 +35,12 @@ fn parse_quantity(text: &str) -> Quantity {
 impl ContainerStatus {
     /// The per-resource maximum of allocated and actual requests; `None` if the node has reported
     /// neither.
-    fn max_requests(&self) -> Option<Amounts> {
+    fn max_requests(&self) -> Option<ResourceQuantities> {
         if self.allocated_resources.is_none() && self.resources.is_none() {
             return None;
         }
         let actual = self.resources.as_ref().and_then(|resources| resources.requests.as_ref());
-        let mut allocated = Amounts::new();
+        let mut allocated = ResourceQuantities::new();
         for (name, text) in self.allocated_resources.iter().chain(actual).flatten() {
             let max = allocated.entry(name.clone()).or_default();
             *max = (*max).max(parse_quantity(text));
@@ -82,7 +82,11 @@ pub fn apply_allocations(
 }
 
 /// Applies the rule of `apply_allocations` to the explicit requests of one pod or container.
-fn apply_allocation(target: &mut Value, allocated: Option<&Amounts>, is_infeasible: bool) {
+fn apply_allocation(
+    target: &mut Value,
+    allocated: Option<&ResourceQuantities>,
+    is_infeasible: bool,
+) {
     let Some(allocated) = allocated else { return };
     for (name, requested) in target
         .pointer_mut("/resources/requests")

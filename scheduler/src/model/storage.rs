@@ -71,7 +71,7 @@ struct StorageResources {
 
 /// Returns 0 for an invalid quantity.
 fn parse_bytes(quantity: &str) -> i64 {
-    quantity.parse().map_or(0, Quantity::whole)
+    quantity.parse().map_or(0, Quantity::value)
 }
 
 /// The legacy annotation takes precedence over `spec.storageClassName`.
@@ -240,7 +240,7 @@ impl From<Value> for Volume {
     fn from(value: Value) -> Self {
         let Object::<VolumeSpec, StorageStatus> { metadata, spec, status } = decode(&value);
         Self {
-            on_node: NodeVolume::of(&value),
+            on_node: NodeVolume::from_persistent_volume(&value),
             node_affinity: NodeSelector::parse(&spec.node_affinity.required),
             storage_class: storage_class(&metadata, spec.storage_class_name),
             access_modes: spec.access_modes,

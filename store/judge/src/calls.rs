@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::history::{Answer, Call, Key, Outcome, Step, Value};
+use crate::history::{Call, CallResponse, Key, Outcome, Step, Value};
 
 /// Number of distinct keys.
 const KEYS: Key = 5;
 
 /// The last mod revision that a client observed for each key; 0 if the key did not exist.
-#[deprecated(note = "Seen=>LastRevisions")]
-pub type Seen = BTreeMap<Key, i64>;
+pub type LastRevisions = BTreeMap<Key, i64>;
 
 /// Generates a random request. Each written value is obtained by incrementing `counter`.
-#[deprecated(note = "draw=>generate_call")]
-pub fn draw(random: &mut StdRng, counter: &mut Value, last_revisions: &Seen) -> Call {
+pub fn generate_call(
+    random: &mut StdRng,
+    counter: &mut Value,
+    last_revisions: &LastRevisions,
+) -> Call {
     let mut next_value = || {
         *counter += 1;
         *counter
@@ -50,8 +52,7 @@ pub fn draw(random: &mut StdRng, counter: &mut Value, last_revisions: &Seen) -> 
 }
 
 /// Updates `last_revisions` from a response.
-#[deprecated(note = "remember=>record_revisions")]
-pub fn remember(last_revisions: &mut Seen, call: &Call, response: &Answer) {
+pub fn record_revisions(last_revisions: &mut LastRevisions, call: &Call, response: &CallResponse) {
     let steps = if response.succeeded { &call.success } else { &call.failure };
     for (step, outcome) in steps.iter().zip(&response.outcomes) {
         match (step, outcome) {

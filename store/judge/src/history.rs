@@ -57,8 +57,7 @@ pub enum Outcome {
 
 /// The response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated(note = "Answer=>CallResponse")]
-pub struct Answer {
+pub struct CallResponse {
     /// The store's revision.
     pub revision: i64,
     /// Whether all comparisons succeeded.
@@ -75,8 +74,7 @@ pub struct Operation {
     pub invoked_at: u64,
     /// Logical time of completion, and the response. If `None`, the request may have taken effect
     /// at any time after `invoked_at`, or never.
-    #[deprecated(note = "end=>completion")]
-    pub end: Option<(u64, Answer)>,
+    pub completion: Option<(u64, CallResponse)>,
 }
 
 /// All requests of a run.
@@ -99,38 +97,34 @@ impl History {
     }
 
     /// Records an invocation. Returns the ID under which to record its outcome.
-    #[deprecated(note = "begin=>record_invocation")]
-    pub fn begin(&self, client: &str, call: Call) -> u64 {
+    pub fn record_invocation(&self, client: &str, call: Call) -> u64 {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
         let invoked_at = inner.clock;
-        self.trace.note(format_args!("{client} sends {invoked_at}: {call:?}"));
-        inner.operations.insert(invoked_at, Operation { call, invoked_at, end: None });
+        self.trace.log(format_args!("{client} sends {invoked_at}: {call:?}"));
+        inner.operations.insert(invoked_at, Operation { call, invoked_at, completion: None });
         invoked_at
     }
 
     /// Records a response.
-    #[deprecated(note = "answered=>record_response")]
-    pub fn answered(&self, id: u64, response: Answer) {
+    pub fn record_response(&self, id: u64, response: CallResponse) {
         let inner = &mut *self.inner.lock();
         inner.clock += 1;
-        self.trace.note(format_args!("response to {id}: {response:?}"));
+        self.trace.log(format_args!("response to {id}: {response:?}"));
         inner.last_revision = inner.last_revision.max(response.revision);
         if let Some(operation) = inner.operations.get_mut(&id) {
-            operation.end = Some((inner.clock, response));
+            operation.completion = Some((inner.clock, response));
         }
     }
 
     /// Logs that a request's outcome is indeterminate.
-    #[deprecated(note = "unknown=>record_indeterminate")]
-    pub fn unknown(&self, id: u64, error: &dyn std::error::Error) {
-        self.trace.note(format_args!("no response to {id}: {error}"));
+    pub fn record_indeterminate(&self, id: u64, error: &dyn std::error::Error) {
+        self.trace.log(format_args!("no response to {id}: {error}"));
     }
 
     /// Removes a request that definitely had no effect.
-    #[deprecated(note = "refused=>record_rejection")]
-    pub fn refused(&self, id: u64) {
-        self.trace.note(format_args!("rejection of {id}"));
+    pub fn record_rejection(&self, id: u64) {
+        self.trace.log(format_args!("rejection of {id}"));
         self.inner.lock().operations.remove(&id);
     }
 

@@ -17,8 +17,7 @@ pub struct Trace {
 
 impl Trace {
     /// Creates a trace that uses real time, measured from `started_at`.
-    #[deprecated(note = "since=>with_real_time")]
-    pub fn since(started_at: Instant) -> Self {
+    pub fn with_real_time(started_at: Instant) -> Self {
         Self { started_at: Some(started_at), ..Self::default() }
     }
 
@@ -36,8 +35,7 @@ impl Trace {
     }
 
     /// Adds a line.
-    #[deprecated(note = "note=>log")]
-    pub fn note(&self, line: std::fmt::Arguments<'_>) {
+    pub fn log(&self, line: std::fmt::Arguments<'_>) {
         let now = self.now_ms();
         // Writing to a `String` cannot fail.
         let _ = writeln!(self.text.lock(), "{now:>6} {line}");

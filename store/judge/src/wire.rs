@@ -7,7 +7,7 @@ use kontiki_proto::etcdserverpb::{
 use kontiki_proto::mvccpb::{KeyValue, event::EventType};
 
 use crate::check::watch::{Event, Message};
-use crate::history::{Answer, Call, Entry, Key, Outcome, Step, Value};
+use crate::history::{Call, CallResponse, Entry, Key, Outcome, Step, Value};
 
 pub fn key(key: Key) -> Bytes {
     format!("key/{key}").into()
@@ -42,8 +42,7 @@ pub fn to_request(call: &Call) -> Request {
 }
 
 /// Converts an etcd response to the `Answer` that the history records.
-#[deprecated(note = "answer=>to_response")]
-pub fn answer(response: Response) -> Answer {
+pub fn to_response(response: Response) -> CallResponse {
     let revision =
         |header: &Option<pb::ResponseHeader>| header.as_ref().map_or(0, |header| header.revision);
     let revision = match response {
@@ -56,14 +55,14 @@ pub fn answer(response: Response) -> Answer {
                 .into_iter()
                 .filter_map(|response| outcome(response.response?))
                 .collect();
-            return Answer {
+            return CallResponse {
                 revision: revision(&inner.header),
                 succeeded: inner.succeeded,
                 outcomes,
             };
         }
     };
-    Answer { revision, succeeded: true, outcomes: outcome(response).into_iter().collect() }
+    CallResponse { revision, succeeded: true, outcomes: outcome(response).into_iter().collect() }
 }
 
 fn transaction(call: &Call) -> pb::TxnRequest {

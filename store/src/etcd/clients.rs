@@ -96,7 +96,7 @@ mod tests {
         }
         let mut registry = Registry::default();
         clients.register(&mut registry);
-        let text = kontiki_metrics::text(&registry).unwrap();
+        let text = kontiki_metrics::encode_registry(&registry).unwrap();
         let count = |version: &str, kind: &str| {
             let name = format!(
                 "etcd_server_client_requests_total{{client_api_version=\"{version}\",\

@@ -131,7 +131,7 @@ impl HttpEndpoints {
     async fn metrics(&self) -> Response<Body> {
         let _in_flight = GaugeGuard::new(&self.endpoint_metrics.under_way);
         self.services.handle.refresh_metrics().await;
-        let text = kontiki_metrics::text(&self.registry.lock());
+        let text = kontiki_metrics::encode_registry(&self.registry.lock());
         self.endpoint_metrics.record_scrape(text.is_ok());
         match text {
             Ok(text) => text_response(StatusCode::OK, kontiki_metrics::MEDIA_TYPE, text),

@@ -6,7 +6,7 @@
 //! snapshot is a flush of the state, which has no marshalling step. No member acts as a proxy:
 //! `grpc-proxy` is started separately.
 
-use kontiki_metrics::doubling;
+use kontiki_metrics::doubling_histogram;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -76,6 +76,6 @@ pub fn register(registry: &mut Registry) {
         registry.register(name, help, family);
     }
     for (name, help, first) in HISTOGRAMS {
-        registry.register(name, help, doubling(first, 14));
+        registry.register(name, help, doubling_histogram(first, 14));
     }
 }

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use kontiki_metrics::doubling;
+use kontiki_metrics::doubling_histogram;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -40,8 +40,8 @@ impl Default for ChangeMetrics {
             put_bytes: Gauge::default(),
             deletes: Counter::default(),
             removed_versions: Counter::default(),
-            batch_duration: doubling(1.0, 13),
-            total_duration: doubling(100.0, 14),
+            batch_duration: doubling_histogram(1.0, 13),
+            total_duration: doubling_histogram(100.0, 14),
             last_compaction: Gauge::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! Metrics of the traffic between this member and each of its peers.
 
-use kontiki_metrics::{doubling, histograms};
+use kontiki_metrics::{doubling_histogram, histogram_family};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
@@ -35,7 +35,7 @@ pub struct PeerCounters {
 }
 
 fn round_trip() -> Histogram {
-    doubling(0.0001, 16)
+    doubling_histogram(0.0001, 16)
 }
 
 impl Default for Peers {
@@ -44,7 +44,7 @@ impl Default for Peers {
             sent: Family::default(),
             received: Family::default(),
             failures: Family::default(),
-            round_trip: histograms(round_trip),
+            round_trip: histogram_family(round_trip),
             disconnects: Family::default(),
             late_heartbeats: Counter::default(),
         }

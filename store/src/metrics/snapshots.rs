@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kontiki_metrics::{BareCounter, doubling, histograms};
+use kontiki_metrics::{BareCounter, doubling_histogram, histogram_family};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -36,7 +36,7 @@ struct Direction {
 }
 
 fn transfer_histogram() -> Histogram {
-    doubling(0.1, 10)
+    doubling_histogram(0.1, 10)
 }
 
 impl Direction {
@@ -46,7 +46,7 @@ impl Direction {
             succeeded: Family::default(),
             failed: Family::default(),
             in_flight: Family::default(),
-            seconds: histograms(transfer_histogram),
+            seconds: histogram_family(transfer_histogram),
         }
     }
 
@@ -92,7 +92,7 @@ impl Default for Snapshots {
             received,
             applying: Gauge::default(),
             save_duration: transfer_histogram(),
-            fsync_duration: doubling(0.001, 14),
+            fsync_duration: doubling_histogram(0.001, 14),
         }
     }
 }

@@ -325,7 +325,7 @@ async fn accept_tls<S: Io + 'static>(
     address: Option<IpAddr>,
     tls: ServerTls,
 ) -> anyhow::Result<Connection> {
-    let config = tls.now();
+    let config = tls.current();
     let acceptor = TlsAcceptor::from(config.config.clone());
     let stream = acceptor
         .accept(stream)
@@ -491,7 +491,7 @@ async fn open(uri: Uri, target: Target, connector: Connector) -> std::io::Result
         return Ok(Connection::plaintext(stream));
     };
     let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
-    let config = tls.now();
+    let config = tls.current();
     let stream = TlsConnector::from(config.config.clone()).connect(name.clone(), stream).await?;
     let (io, monitor) =
         Monitor::start(tls, config, stream.into(), move |client, leaf, intermediates, time| {

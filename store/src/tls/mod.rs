@@ -238,5 +238,5 @@ fn client_verifier(
 /// Builds the TLS configuration of a client or peer listener, with the CAs that the file holds at
 /// this time.
 pub fn server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, TlsError> {
-    Ok(server_tls(files)?.now().config.clone())
+    Ok(server_tls(files)?.current().config.clone())
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kontiki_host::interruptible::Interruptible;
-use kontiki_host::reload::{POLL, Reloading};
+use kontiki_host::reload::{RELOAD_POLL_INTERVAL, Reloading};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::Io;
@@ -45,7 +45,7 @@ impl Monitor {
         let shared = state.clone();
         let stream = Interruptible::new(stream, async move {
             loop {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
                 let current = tls.recent();
                 if Arc::ptr_eq(&current, &config) {
                     continue;

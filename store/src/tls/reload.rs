@@ -43,7 +43,7 @@ impl ReloadingCert {
     /// updated so far.
     #[must_use]
     pub fn current(&self) -> Arc<CertifiedKey> {
-        let loaded = self.loaded.now();
+        let loaded = self.loaded.current();
         let (identity, validity) = &*loaded;
         let status = validity.status(UnixTime::now());
         if std::mem::replace(&mut *self.status.lock(), status) != status {

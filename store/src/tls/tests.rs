@@ -48,7 +48,7 @@ async fn presented_certificate(
     host: &'static str,
 ) -> Option<CertificateDer<'static>> {
     let (client_io, server_io) = tokio::io::duplex(1 << 16);
-    let connector = TlsConnector::from(member_tls(client).unwrap().now().config.clone());
+    let connector = TlsConnector::from(member_tls(client).unwrap().current().config.clone());
     let connecting = connector.connect(ServerName::try_from(host).unwrap(), client_io);
     let (accepted, connected) =
         tokio::join!(TlsAcceptor::from(server.clone()).accept(server_io), connecting);
@@ -171,7 +171,7 @@ async fn revoked_certificate_is_rejected_at_next_handshake() {
     replace(files.ca.as_ref().unwrap(), &ca_pem);
     replace(&list, &crl(&[], &issuer).pem().unwrap());
     let acceptor = TlsAcceptor::from(server_config(&files).unwrap());
-    let connector = TlsConnector::from(member_tls(&files).unwrap().now().config.clone());
+    let connector = TlsConnector::from(member_tls(&files).unwrap().current().config.clone());
     let is_accepted = async || {
         let (client_io, server_io) = tokio::io::duplex(1 << 16);
         let connecting = connector.connect(ServerName::try_from("localhost").unwrap(), client_io);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::kv::Kv;
 use kontiki_store::tls::{Connection, Connector};
@@ -22,7 +22,7 @@ fn ca(files: &TlsFiles) -> &Path {
 /// Replaces `path` with the concatenation of `sources`.
 fn replace(path: &Path, sources: &[&Path]) {
     let contents: Vec<u8> = sources.iter().flat_map(|source| fs::read(source).unwrap()).collect();
-    write_atomically(path, &contents, SECRET).unwrap();
+    write_atomically(path, &contents, SECRET_FILE_MODE).unwrap();
 }
 
 fn connector(ca: &Path, cert: &Path, key: &Path) -> Connector {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use kontiki_proto::etcdserverpb as pb;
 
 use crate::check::convergence;
-use crate::check::historical_reads::{self, HistoricalRead, Past};
+use crate::check::historical_reads::{self, HistoricalRead, ReadHistory};
 use crate::check::watch::States;
 use crate::history::Entry;
 
@@ -27,7 +27,7 @@ fn wrong_or_wrongly_rejected_historical_read_is_detected() {
     let states = States::from([(2, state_with(7)), (3, state_with(7))]);
     let passes = |revision, found| {
         historical_reads::check(
-            &Past { reads: vec![HistoricalRead { revision, found }], compacted: 3 },
+            &ReadHistory { reads: vec![HistoricalRead { revision, entries: found }], compacted: 3 },
             &states,
         )
         .is_ok()
@@ -53,11 +53,19 @@ fn different_partial_or_missing_hash_is_detected() {
 }
 
 fn lagging_or_stopped_members_have_not_converged() {
-    assert_eq!(convergence::agreed(&[Some(9), Some(9), Some(9)], 8), Some(9));
-    assert_eq!(convergence::agreed(&[Some(9), Some(8), Some(9)], 8), None, "one member is behind");
-    assert_eq!(convergence::agreed(&[Some(9), None, Some(9)], 8), None, "one member is down");
+    assert_eq!(convergence::converged_revision(&[Some(9), Some(9), Some(9)], 8), Some(9));
     assert_eq!(
-        convergence::agreed(&[Some(9), Some(9), Some(9)], 10),
+        convergence::converged_revision(&[Some(9), Some(8), Some(9)], 8),
+        None,
+        "one member is behind"
+    );
+    assert_eq!(
+        convergence::converged_revision(&[Some(9), None, Some(9)], 8),
+        None,
+        "one member is down"
+    );
+    assert_eq!(
+        convergence::converged_revision(&[Some(9), Some(9), Some(9)], 10),
         None,
         "all members have lost an acknowledged revision"
     );

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::check::historical_reads::{HistoricalRead, Past};
+use crate::check::historical_reads::{HistoricalRead, ReadHistory};
 use crate::trace::Trace;
 
 /// Exclusive upper bound on the age of a historical read, in revisions.
@@ -24,7 +24,7 @@ const RETAINED_MAX: i64 = 30;
 /// Repeatedly reads at random earlier revisions from one member's local state.
 pub async fn reader(
     handle: Handle,
-    reads: Arc<Mutex<Past>>,
+    reads: Arc<Mutex<ReadHistory>>,
     trace: Arc<Trace>,
     mut random: StdRng,
 ) {
@@ -48,18 +48,18 @@ pub async fn reader(
             ),
             Err(Error::Compacted) => None,
             Err(error) => {
-                trace.note(format_args!("cannot read at revision {revision}: {error}"));
+                trace.log(format_args!("cannot read at revision {revision}: {error}"));
                 continue;
             }
         };
-        reads.lock().reads.push(HistoricalRead { revision, found: entries });
+        reads.lock().reads.push(HistoricalRead { revision, entries });
     }
 }
 
 /// Repeatedly compacts at random revisions through one member.
 pub async fn compactor(
     handle: Handle,
-    reads: Arc<Mutex<Past>>,
+    reads: Arc<Mutex<ReadHistory>>,
     trace: Arc<Trace>,
     mut random: StdRng,
 ) {
@@ -75,8 +75,8 @@ pub async fn compactor(
         }
         let request = pb::CompactionRequest { revision, physical: random.random_bool(0.5) };
         match handle.compact(request).await {
-            Ok(_) => trace.note(format_args!("compacted up to {revision}")),
-            Err(error) => trace.note(format_args!("no compaction up to {revision}: {error}")),
+            Ok(_) => trace.log(format_args!("compacted up to {revision}")),
+            Err(error) => trace.log(format_args!("no compaction up to {revision}: {error}")),
         }
     }
 }

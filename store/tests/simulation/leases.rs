@@ -13,7 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 
 use crate::check::leases::Lease;
-use crate::history::{Answer, Call, History, Key, Outcome, Step};
+use crate::history::{Call, CallResponse, History, Key, Outcome, Step};
 use crate::trace::Trace;
 
 /// The smallest key attached to a lease; other clients use smaller keys.
@@ -68,19 +68,22 @@ pub async fn client(
 /// gets a response.
 async fn attach_key(name: &str, handle: &Handle, history: &History, leased_key: Key, id: i64) {
     let put = Call { success: vec![Step::Put(leased_key, 1)], ..Call::default() };
-    let operation_id = history.begin(name, put);
-    history.begin(name, Call { success: vec![Step::Delete(leased_key)], ..Call::default() });
+    let operation_id = history.record_invocation(name, put);
+    history.record_invocation(
+        name,
+        Call { success: vec![Step::Delete(leased_key)], ..Call::default() },
+    );
     let request =
         pb::PutRequest { key: key(leased_key), value: value(1), lease: id, ..Default::default() };
     match handle.put(request).await {
         Ok(response) => {
             let revision = response.header.map_or(0, |header| header.revision);
-            history.answered(
+            history.record_response(
                 operation_id,
-                Answer { revision, succeeded: true, outcomes: vec![Outcome::Put] },
+                CallResponse { revision, succeeded: true, outcomes: vec![Outcome::Put] },
             );
         }
-        Err(error) if error.certainly_not_applied() => history.refused(operation_id),
-        Err(error) => history.unknown(operation_id, &error),
+        Err(error) if error.certainly_not_applied() => history.record_rejection(operation_id),
+        Err(error) => history.record_indeterminate(operation_id, &error),
     }
 }

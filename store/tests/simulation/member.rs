@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
 
-use crate::check::watch::{ONE_KEY, Watched};
+use crate::check::watch::{ONE_KEY, WatchLog};
 use crate::disk::Disk;
 use crate::history::Key;
 use crate::network::{Dialer, Network, host};
@@ -33,10 +33,10 @@ pub struct Member {
     /// The simulated disk that holds the log.
     pub disk: Arc<Disk>,
     /// Messages received by the watcher of all keys, across restarts.
-    pub watched: Arc<Mutex<Watched>>,
+    pub watched: Arc<Mutex<WatchLog>>,
     /// Messages received by the watcher of [`ONE_KEY`], which requests no progress and is therefore
     /// usually parked.
-    pub parked: Arc<Mutex<Watched>>,
+    pub parked: Arc<Mutex<WatchLog>>,
     root: PathBuf,
     /// Number of the current run; each run has its own directory.
     run: u64,
@@ -68,7 +68,7 @@ impl Member {
         let range_watcher = self.watched.lock();
         let key_watcher = self.parked.lock();
         let last_revision =
-            |watched: &Watched| watched.messages.last().map_or(1, |last| last.revision);
+            |watched: &WatchLog| watched.messages.last().map_or(1, |last| last.revision);
         let last_key_event = range_watcher
             .messages
             .iter()
@@ -82,9 +82,9 @@ impl Member {
     /// Creates a member without starting it.
     pub fn new(number: usize, disk: Disk, root: &Path) -> Self {
         let watcher = |label: &str| {
-            Arc::new(Mutex::new(Watched {
+            Arc::new(Mutex::new(WatchLog {
                 name: format!("{label} on member {number}"),
-                from: 2,
+                start_revision: 2,
                 messages: vec![],
             }))
         };
@@ -170,7 +170,7 @@ impl Member {
         runtime.spawn(async move {
             match Service::start_in_environment(options, environment).await {
                 Ok(started) => {
-                    trace.note(format_args!("member {number} runs"));
+                    trace.log(format_args!("member {number} runs"));
                     *slot.lock() = Some(started.clone());
                     tokio::spawn(trace_leadership(number, started.clone(), trace.clone()));
                     tokio::spawn(watch(started.clone(), None, watched, trace.clone()));
@@ -179,7 +179,7 @@ impl Member {
                 }
                 Err(error) => {
                     let reason = format!("{:#}", anyhow::Error::from(error));
-                    trace.note(format_args!("member {number} does not start: {reason}"));
+                    trace.log(format_args!("member {number} does not start: {reason}"));
                     *error_slot.lock() = Some(reason);
                 }
             }
@@ -280,7 +280,7 @@ async fn trace_leadership(number: usize, handle: Handle, trace: Arc<Trace>) {
     loop {
         let current = *leadership.borrow_and_update();
         let leader = current.leader_id.map_or_else(|| "nobody".to_owned(), |id| format!("{id:x}"));
-        trace.note(format_args!("member {number} follows {leader} in term {}", current.term));
+        trace.log(format_args!("member {number} follows {leader} in term {}", current.term));
         if leadership.changed().await.is_err() {
             return;
         }
@@ -291,13 +291,13 @@ async fn trace_leadership(number: usize, handle: Handle, trace: Arc<Trace>) {
 async fn watch(
     handle: Handle,
     single_key: Option<Key>,
-    watched: Arc<Mutex<Watched>>,
+    watched: Arc<Mutex<WatchLog>>,
     trace: Arc<Trace>,
 ) {
     loop {
         let next = {
             let watched = watched.lock();
-            watched.messages.last().map_or(watched.from, |message| message.revision + 1)
+            watched.messages.last().map_or(watched.start_revision, |message| message.revision + 1)
         };
         let (key, range_end) = single_key.map_or(("key/".into(), "key0".into()), |single_key| {
             (kontiki_judge::wire::key(single_key), "".into())

@@ -146,7 +146,7 @@ impl Network {
         inner.pipes.retain(|number, pipe| {
             let is_connected = !inner.cut.contains(&(pipe.from, pipe.to));
             if is_connected && pipe.flow.lock().deliver(now) {
-                self.trace.note(format_args!("net {}>{} stream {number}", pipe.from, pipe.to));
+                self.trace.log(format_args!("net {}>{} stream {number}", pipe.from, pipe.to));
             }
             !pipe.flow.lock().is_closed()
         });
@@ -169,7 +169,7 @@ impl Network {
         };
         let outbound = pipe(from, to);
         let inbound = pipe(to, from);
-        self.trace.note(format_args!("net {from}>{to} connects"));
+        self.trace.log(format_args!("net {from}>{to} connects"));
         let tap = self.forgery.get().copied().map(Tap::new);
         let accepted = Stream {
             reads: outbound.clone(),

@@ -64,7 +64,7 @@ impl Operator {
         let now = trace.now_ms();
         let result = self.outcome.lock().take();
         if result == Some(true) {
-            trace.note(format_args!("done: {change:?}"));
+            trace.log(format_args!("done: {change:?}"));
             self.pending.remove(0);
             self.requested_ms = None;
             return Some(change);
@@ -89,7 +89,7 @@ impl Operator {
         let handle = candidates[chosen].handle()?;
         self.requested_ms = Some(now);
         self.outcome = Arc::default();
-        trace.note(format_args!("member {} receives: {change:?}", member.number));
+        trace.log(format_args!("member {} receives: {change:?}", member.number));
         let result = self.outcome.clone();
         let trace = trace.clone();
         member.spawn(async move {
@@ -114,7 +114,7 @@ async fn request_change(handle: &Handle, change: MemberChange, now_ms: u64, trac
         }
     };
     if let Err(error) = &result {
-        trace.note(format_args!("not done: {change:?}: {error}"));
+        trace.log(format_args!("not done: {change:?}: {error}"));
     }
     result.is_ok()
 }

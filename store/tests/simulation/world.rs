@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use crate::check::historical_reads::Past;
+use crate::check::historical_reads::ReadHistory;
 use crate::check::{self, linearizability};
 use crate::clock;
 use crate::disk::{Disk, DiskLatency};
@@ -107,7 +107,7 @@ pub struct World {
     operator: Operator,
     history: Arc<History>,
     leases: Arc<Leases>,
-    historical_reads: Arc<Mutex<Past>>,
+    historical_reads: Arc<Mutex<ReadHistory>>,
     /// Set to stop all clients.
     closed: Arc<AtomicBool>,
 }
@@ -141,7 +141,7 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
     }
     let error = world.run().err();
     let operations = world.history.operations();
-    let answered = operations.iter().filter(|operation| operation.end.is_some()).count();
+    let answered = operations.iter().filter(|operation| operation.completion.is_some()).count();
     let summary = format!(
         "{answered} of {} requests answered, revision {}",
         operations.len(),
@@ -156,7 +156,7 @@ impl World {
         let plan = Plan::generate(seed, &mut random);
         clock::set(0);
         let trace = Arc::new(Trace::default());
-        trace.note(format_args!("{plan:?}"));
+        trace.log(format_args!("{plan:?}"));
         let network = Network::new(seed, plan.latency, trace.clone());
         let member = |number: usize| {
             let purpose = 100 + u64::try_from(number).unwrap_or(u64::MAX);
@@ -280,7 +280,7 @@ impl World {
             .map(|member| member.number)
             .collect();
         for member in removed {
-            self.trace.note(format_args!("member {member} knows that it was removed"));
+            self.trace.log(format_args!("member {member} knows that it was removed"));
             self.members[member].is_in_cluster = false;
             self.members[member]
                 .power_cut(&self.network)
@@ -290,7 +290,7 @@ impl World {
     }
 
     fn apply_fault(&mut self, fault: &Fault) -> Result<(), String> {
-        self.trace.note(format_args!("fault {fault:?}"));
+        self.trace.log(format_args!("fault {fault:?}"));
         match *fault {
             Fault::PowerCut(member) => {
                 self.members[member]
@@ -319,7 +319,7 @@ impl World {
 
     /// Repairs all faults and restarts members whose disk failed.
     fn heal(&mut self) -> Result<(), String> {
-        self.trace.note(format_args!("everything heals"));
+        self.trace.log(format_args!("everything heals"));
         self.network.heal();
         for number in 0..self.members.len() {
             let was_broken = self.members[number].disk.broken.load(Ordering::SeqCst);
@@ -350,7 +350,7 @@ impl World {
             let revisions: Vec<Option<i64>> =
                 live_members().map(|member| Some(member.handle()?.revision())).collect();
             let Some(highest) =
-                check::convergence::agreed(&revisions, self.history.last_revision())
+                check::convergence::converged_revision(&revisions, self.history.last_revision())
             else {
                 continue;
             };
@@ -396,7 +396,7 @@ impl World {
         let deadline = self.trace.now_ms() + CONVERGENCE_TIMEOUT_MS;
         loop {
             let responses = self.hashes()?;
-            let comparable = check::convergence::comparable(&responses, revision);
+            let comparable = check::convergence::comparable_revision(&responses, revision);
             if comparable.is_some() || self.trace.now_ms() >= deadline {
                 return check::convergence::check_hashes(
                     &responses,
@@ -441,7 +441,7 @@ struct Clients {
     history: Arc<History>,
     leases: Arc<Leases>,
     compacts: bool,
-    historical_reads: Arc<Mutex<Past>>,
+    historical_reads: Arc<Mutex<ReadHistory>>,
     trace: Arc<Trace>,
     closed: Arc<AtomicBool>,
 }

@@ -19,8 +19,10 @@ fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
 pub fn grpc(input: &[u8]) -> Result<()> {
     let (size, stream) = input.split_first().context("empty input")?;
     let read = |size: usize| {
-        kontiki_apiserver::grpc::fuzz::requests(stream.chunks(size).map(Vec::from).collect())
-            .now_or_never()
+        kontiki_apiserver::grpc::fuzz::count_valid_requests(
+            stream.chunks(size).map(Vec::from).collect(),
+        )
+        .now_or_never()
     };
     let valid = read(usize::from(*size) + 1);
     assert_eq!(valid, read(input.len()));

@@ -14,7 +14,9 @@ use kontiki_api::{
     schema,
     selector::{FieldSelector, LabelSelector},
 };
-use kontiki_cel::{Budget, Environment, Extent, NoTypes, Program, Sizes, Type, from_json, to_json};
+use kontiki_cel::{
+    Budget, DeclaredSize, Environment, NoTypes, Program, Type, VariableSizes, from_json, to_json,
+};
 use serde_json::Value;
 
 use crate::Seeds;
@@ -49,11 +51,14 @@ pub fn protobuf_seeds() -> Seeds {
 /// Also evaluates what the type checker rejects, because `dyn` lets any value reach any function.
 pub fn cel(input: &[u8]) -> Result<()> {
     let source = str::from_utf8(input)?;
-    let environment = Environment::new(Arc::new(NoTypes)).with("self", Type::Dyn).with_bindings();
+    let environment =
+        Environment::new(Arc::new(NoTypes)).with_variable("self", Type::Dyn).with_bindings();
     let program = match Program::compile(source, &environment) {
         Ok(program) => {
-            let _ =
-                program.cost(&environment, Sizes::Same(&Extent { size: 100, ..Extent::default() }));
+            let _ = program.cost(
+                &environment,
+                Sizes::Uniform(&DeclaredSize { size: 100, ..DeclaredSize::default() }),
+            );
             program
         }
         Err(issues) => Program::parse(source).context(issues.to_string())?,

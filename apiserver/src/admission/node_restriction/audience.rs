@@ -229,7 +229,7 @@ mod tests {
         let node = UserInfo::authenticated("system:node:n", ["system:nodes"]);
         let request = Request::new(
             &node,
-            registry::of(&SERVICE_ACCOUNTS).unwrap(),
+            registry::find_by_key(&SERVICE_ACCOUNTS).unwrap(),
             Operation::Create,
             "default",
             "builder",

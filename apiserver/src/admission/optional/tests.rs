@@ -19,7 +19,7 @@ async fn server_with_plugin(plugin: &str, admission: &str) -> Handle {
     })
     .unwrap();
     let settings =
-        Settings { plugins_on: vec![plugin.to_owned()], admission, ..Settings::default() };
+        Settings { enabled_plugins: vec![plugin.to_owned()], admission, ..Settings::default() };
     let handle =
         testing::server_with(crate::service::Options { settings, ..testing::options() }).await;
     post(

@@ -102,7 +102,7 @@ mod tests {
     fn common_series_are_exported_before_first_use() {
         let mut registry = Registry::default();
         register(&mut registry);
-        let text = kontiki_metrics::text(&registry).unwrap();
+        let text = kontiki_metrics::encode_registry(&registry).unwrap();
         for name in ["pod_security_exemptions_total", "pod_security_evaluations_total"] {
             let prefix = format!("{name}{{");
             assert!(

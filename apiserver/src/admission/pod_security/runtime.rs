@@ -40,7 +40,7 @@ impl Runtime {
         if name.is_empty() {
             return Ok(Self::Containers);
         }
-        let resource = registry::of(&RUNTIME_CLASSES).ok_or_else(Status::no_such_path)?;
+        let resource = registry::find_by_key(&RUNTIME_CLASSES).ok_or_else(Status::no_such_path)?;
         match storage.get(resource, "", name).await {
             Ok(class) => Ok(Self::from_class(Some(&class.encoded.value_without_owners()))),
             Err(status) if status.code == 404 => Ok(Self::Unknown),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use kontiki_api::{
     object::{Pointer, meta},
-    quota::{self, Change, Evaluator, ExtendedResources, List},
+    quota::{self, Change, Evaluator, ExtendedResources, ResourceList},
     registry,
     resources::{RESOURCE_QUOTAS, ResourceKey},
     status::Status,
@@ -99,18 +99,19 @@ async fn process_batch(storage: &Storage, namespace: &str, pending: Vec<(Charge,
 }
 
 impl Charge {
-    fn admit(&self, quota: &Value, now: Timestamp) -> Result<List, Rejection> {
-        let evaluator = Evaluator::new(self.key.group, self.key.plural).with(&self.extended);
+    fn admit(&self, quota: &Value, now: Timestamp) -> Result<ResourceList, Rejection> {
+        let evaluator =
+            Evaluator::new(self.key.group, self.key.plural).with_extended_resources(&self.extended);
         let change =
             Change { evaluator, object: &self.object, old: &self.old, is_status: self.is_status };
         let added = quota::admit(&change, quota, now)
             .map_err(|error| Rejection::Exceeded(error.to_string()))?;
-        Ok(if self.dry_run { List::default() } else { added })
+        Ok(if self.dry_run { ResourceList::default() } else { added })
     }
 }
 
 /// The usage that a charge adds to each quota, or its rejection.
-type Verdict = Result<Vec<List>, Rejection>;
+type Verdict = Result<Vec<ResourceList>, Rejection>;
 
 /// Evaluates charges in order and writes the added usage to the quotas.
 async fn evaluate_batch(
@@ -132,7 +133,7 @@ async fn charge_all(
     namespace: &str,
     charges: &[Charge],
 ) -> Result<Vec<Verdict>, Status> {
-    let resource = registry::of(&RESOURCE_QUOTAS).ok_or_else(Status::no_such_path)?;
+    let resource = registry::find_by_key(&RESOURCE_QUOTAS).ok_or_else(Status::no_such_path)?;
     let mut quotas = Vec::new();
     for quota in lookup::list(storage, &RESOURCE_QUOTAS, namespace) {
         quotas.extend(ignore_not_found(
@@ -201,8 +202,8 @@ async fn refresh_quotas(quotas: &mut Vec<Transaction<'_>>) -> Result<bool, Statu
 }
 
 /// Total usage that the accepted charges add to the quota at `index`.
-fn sum<'a>(verdicts: impl Iterator<Item = &'a Verdict>, index: usize) -> List {
-    let mut sum = List::default();
+fn sum<'a>(verdicts: impl Iterator<Item = &'a Verdict>, index: usize) -> ResourceList {
+    let mut sum = ResourceList::default();
     verdicts.flatten().filter_map(|added| added.get(index)).for_each(|added| sum.add_all(added));
     sum
 }
@@ -241,9 +242,9 @@ async fn write(
     }
 }
 
-fn add_usage(quota: &mut Value, added: &List) {
+fn add_usage(quota: &mut Value, added: &ResourceList) {
     if !added.0.is_empty() {
-        let mut used = List::parse(quota.at("/status/used"));
+        let mut used = ResourceList::parse(quota.at("/status/used"));
         used.add_all(added);
         quota["status"]["used"] = used.to_value();
     }
@@ -251,14 +252,14 @@ fn add_usage(quota: &mut Value, added: &List) {
 
 /// Rolls back charges that another quota rejected. If this fails, the quota controller's recount
 /// corrects the usage.
-async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &List) {
-    let Some(resource) = registry::of(&RESOURCE_QUOTAS) else { return };
+async fn roll_back(storage: &Storage, namespace: &str, name: &str, excess: &ResourceList) {
+    let Some(resource) = registry::find_by_key(&RESOURCE_QUOTAS) else { return };
     if excess.0.is_empty() {
         return;
     }
     let subtract = |mut quota: Value| {
-        let mut used = List::parse(quota.at("/status/used"));
-        used.take_away(excess);
+        let mut used = ResourceList::parse(quota.at("/status/used"));
+        used.saturating_sub_assign(excess);
         quota["status"]["used"] = used.to_value();
         Ok(Mutation::Store(quota, KeyClaims::default()))
     };
@@ -320,7 +321,7 @@ mod tests {
     #[tokio::test]
     async fn batch_of_charges_is_written_in_one_update() {
         let handle = with_quotas("3").await;
-        let key = keys::object(registry::of(&RESOURCE_QUOTAS).unwrap(), "default", "b");
+        let key = keys::object(registry::find_by_key(&RESOURCE_QUOTAS).unwrap(), "default", "b");
         let writes = async || {
             let request =
                 pb::RangeRequest { key: key.clone().into(), ..pb::RangeRequest::default() };

@@ -71,7 +71,7 @@ fn at(text: &str) -> Timestamp {
 }
 
 async fn request(authenticator: &Authenticator, spec: Value) -> Result<Value, Status> {
-    token_request::answer(
+    token_request::issue(
         authenticator,
         "a",
         "builder",
@@ -117,7 +117,7 @@ async fn requested_token_is_valid_until_expiry() {
 #[tokio::test]
 async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
     let base = authenticator(&[service_account(), pod("2", "builder")]);
-    let authenticator = base.with(&Settings::default());
+    let authenticator = base.with_settings(&Settings::default());
     let reference = json!({"apiVersion": "v1", "kind": "Pod", "name": "web"});
     let late = at("2026-01-01T02:00:07Z");
     for (audiences, seconds, is_accepted) in [
@@ -140,7 +140,7 @@ async fn extended_pod_token_is_accepted_as_stale_after_an_hour() {
         );
         let headers = bearer(response["status"]["token"].as_str().unwrap());
         let authenticated = authenticator.authenticate(&Peer::default(), "/", &headers, late).await;
-        let annotations = authenticated.map(|authenticated| authenticated.notes.0);
+        let annotations = authenticated.map(|authenticated| authenticated.audit_annotations.0);
         let expected_text =
             "subject: system:serviceaccount:a:builder, seconds after warning threshold: 3600"
                 .to_owned();
@@ -190,7 +190,7 @@ async fn token_from_former_issuer_is_accepted() {
     );
     let settings =
         Settings { former_issuers: vec!["https://issuer".into()], ..Settings::default() };
-    let authenticator = authenticator.with(&settings);
+    let authenticator = authenticator.with_settings(&settings);
     assert!(authenticator.authenticate(&Peer::default(), "/", &headers, now).await.is_ok());
     let response = request(&authenticator, json!({})).await.unwrap();
     assert_eq!(response["spec"]["audiences"], json!(["https://new", "https://issuer"]));
@@ -263,12 +263,8 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
     let authenticator = authenticator(&[service_account()]).with_front_proxy(front_proxy);
     let admin = UserInfo::authenticated("admin", [""; 0]);
     let expires_at = Some(at("2026-01-01T00:00:00Z"));
-    let peer = Peer {
-        user: Some(admin.into()),
-        is_front_proxy: true,
-        is_untrusted: false,
-        ends: expires_at,
-    };
+    let peer =
+        Peer { user: Some(admin.into()), is_front_proxy: true, is_untrusted: false, expires_at };
     let user_headers = HeaderMap::from_iter([(
         http::HeaderName::from_static("x-remote-user"),
         http::HeaderValue::from_static("ann"),
@@ -290,7 +286,7 @@ async fn certificate_expiry_is_enforced_on_open_connections() {
         .authenticate(&peer, "/", &HeaderMap::new(), at("2025-12-31T23:15:00Z"))
         .await
         .unwrap();
-    let exposition = kontiki_metrics::text(&registry).unwrap();
+    let exposition = kontiki_metrics::encode_registry(&registry).unwrap();
     assert!(
         exposition
             .contains("apiserver_client_certificate_expiration_seconds_bucket{le=\"1800.0\"} 1"),
@@ -333,7 +329,7 @@ async fn web_socket_subprotocol_token_authenticates() {
 async fn anonymous_access_can_be_limited_to_paths() {
     let settings =
         Settings { anonymous: Anonymous::Paths(vec!["/livez".into()]), ..Settings::default() };
-    let authenticator = authenticator(&[]).with(&settings);
+    let authenticator = authenticator(&[]).with_settings(&settings);
     let now = at("2026-01-01T00:00:00Z");
     for (path, is_allowed) in [("/livez", true), ("/livez/ping", false), ("/api", false)] {
         let authenticated =
@@ -357,8 +353,9 @@ async fn token_review_checks_token_and_audiences() {
     for (spec, authenticated, audiences) in cases {
         let key = kontiki_api::registry::reviews::TOKEN_REVIEWS;
         let user = UserInfo::anonymous();
-        let response =
-            reviews::answer(&authenticator, &key, &user, json!({"spec": spec}), now).await.unwrap();
+        let response = reviews::evaluate(&authenticator, &key, &user, json!({"spec": spec}), now)
+            .await
+            .unwrap();
         assert_eq!(response["status"]["authenticated"].as_bool().unwrap_or(false), authenticated);
         assert_eq!(response["status"]["audiences"], audiences);
     }
@@ -401,7 +398,8 @@ async fn user_headers_are_trusted_only_from_front_proxy() {
 #[tokio::test]
 async fn static_token_is_valid_only_for_api_server_audiences() {
     let token_file = TokenFile::parse(b"secret,ann,1,admins").unwrap();
-    let authenticator = authenticator(&[]).with(&Settings { token_file, ..Settings::default() });
+    let authenticator =
+        authenticator(&[]).with_settings(&Settings { token_file, ..Settings::default() });
     let now = Timestamp::UNIX_EPOCH;
     let user = async |token| {
         authenticator
@@ -414,7 +412,7 @@ async fn static_token_is_valid_only_for_api_server_audiences() {
     assert_eq!(user("secrets").await.unwrap_err().code, 401);
     for (audiences, is_valid) in [(json!([]), true), (json!(["elsewhere"]), false)] {
         let review = json!({"spec": {"token": "secret", "audiences": audiences}});
-        let response = reviews::answer(
+        let response = reviews::evaluate(
             &authenticator,
             &kontiki_api::registry::reviews::TOKEN_REVIEWS,
             &ann,
@@ -498,9 +496,10 @@ async fn token_review_accepts_bootstrap_tokens_if_enabled() {
     for is_enabled in [true, false] {
         authenticator.bootstrap_tokens = is_enabled;
         let review = json!({"spec": {"token": "abcdef.0123456789abcdef"}});
-        let response = reviews::answer(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH)
-            .await
-            .unwrap();
+        let response =
+            reviews::evaluate(&authenticator, &key, &user, review, Timestamp::UNIX_EPOCH)
+                .await
+                .unwrap();
         assert_eq!(
             response["status"]["user"]["username"] == "system:bootstrap:abcdef",
             is_enabled,
@@ -515,10 +514,18 @@ async fn corrupted_token_is_rejected() {
     let response = request(&authenticator, json!({})).await.unwrap();
     let valid = response["status"]["token"].as_str().unwrap();
     let now = at("2026-01-01T00:00:10Z");
-    assert!(authenticator.token(valid, authenticator.audiences(), now).await.is_ok());
+    assert!(
+        authenticator
+            .validate_service_account_token(valid, authenticator.audiences(), now)
+            .await
+            .is_ok()
+    );
     for bytes in crate::testing::corruption::corrupted_copies(valid.as_bytes(), 150) {
         let token = String::from_utf8_lossy(&bytes);
-        let error = authenticator.token(&token, authenticator.audiences(), now).await.err();
+        let error = authenticator
+            .validate_service_account_token(&token, authenticator.audiences(), now)
+            .await
+            .err();
         assert_eq!(error, Some(TokenError::invalid("invalid bearer token")), "{token}");
     }
 }

@@ -24,7 +24,7 @@ use x509_parser::{
 };
 
 pub use self::ciphers::accept;
-pub use self::reload::{CaFiles, ReloadingTls, Serving};
+pub use self::reload::{CaFiles, ReloadingTls, ServingOptions};
 pub use self::sni::{SniCertificate, SniResolver};
 use self::{ca::CaBundle, handshake::HandshakeVerifier};
 use super::{FrontProxy, UserInfo, user::CREDENTIAL_ID};
@@ -54,21 +54,17 @@ pub enum TlsError {
 pub struct Tls {
     pub config: Arc<ServerConfig>,
     /// Verifies client certificates after the handshake.
-    #[deprecated(note = "clients=>client_verifier")]
-    pub clients: Clients,
+    pub client_verifier: ClientVerifier,
     /// Client CA bundle, as PEM; empty if none is configured.
-    #[deprecated(note = "client_authority=>client_ca")]
-    pub client_authority: Arc<[u8]>,
+    pub client_ca: Arc<[u8]>,
 }
 
 /// Classifies clients as users or front proxies by the CA that signed their certificate.
 #[derive(Clone)]
-#[deprecated(note = "Clients=>ClientVerifier")]
-pub struct Clients(Arc<TrustedCas>);
+pub struct ClientVerifier(Arc<TrustedCas>);
 
 struct TrustedCas {
-    #[deprecated(note = "users=>client_ca")]
-    users: Option<CaBundle>,
+    client_ca: Option<CaBundle>,
     front_proxy: Option<(CaBundle, Arc<FrontProxy>)>,
 }
 
@@ -82,16 +78,14 @@ pub struct Peer {
     /// Whether the client presented a certificate that fails verification against the client CA.
     pub is_untrusted: bool,
     /// The earliest expiry time in the presented chain.
-    #[deprecated(note = "ends=>expires_at")]
-    pub ends: Option<Timestamp>,
+    pub expires_at: Option<Timestamp>,
 }
 
 impl Peer {
     /// Whether the certificate has expired; a connection can outlive it.
     #[must_use]
-    #[deprecated(note = "has_ended=>has_expired")]
-    pub fn has_ended(&self, now: Timestamp) -> bool {
-        self.ends.is_some_and(|expires_at| now > expires_at)
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.expires_at.is_some_and(|expires_at| now > expires_at)
     }
 }
 
@@ -100,14 +94,14 @@ impl Peer {
 pub fn server_config(
     client_ca: Option<&[u8]>,
     front_proxy: Option<Arc<FrontProxy>>,
-    serving: &Serving,
+    serving: &ServingOptions,
 ) -> Result<Tls, TlsError> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let versions = if serving.only_tls13 { &versions[..1] } else { &versions[..] };
     let provider = Arc::new(ciphers::provider(&serving.cipher_suites));
     let parse_bundle =
         |pem: Option<&[u8]>| pem.map(|pem| CaBundle::new(&[pem], &provider)).transpose();
-    let front_proxy_ca = front_proxy.as_ref().map(|front_proxy| front_proxy.authority.as_bytes());
+    let front_proxy_ca = front_proxy.as_ref().map(|front_proxy| front_proxy.ca_bundle.as_bytes());
     // Advertise both CAs, because clients use this list to select a certificate.
     let bundles: Vec<&[u8]> = client_ca.into_iter().chain(front_proxy_ca).collect();
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -124,17 +118,17 @@ pub fn server_config(
     config.ignore_client_order = true;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     let cas = TrustedCas {
-        users: parse_bundle(client_ca)?,
+        client_ca: parse_bundle(client_ca)?,
         front_proxy: parse_bundle(front_proxy_ca)?.zip(front_proxy),
     };
     Ok(Tls {
         config: Arc::new(config),
-        clients: Clients(Arc::new(cas)),
-        client_authority: client_ca.unwrap_or_default().into(),
+        client_verifier: ClientVerifier(Arc::new(cas)),
+        client_ca: client_ca.unwrap_or_default().into(),
     })
 }
 
-impl Clients {
+impl ClientVerifier {
     /// The request header authentication settings, if configured.
     #[must_use]
     pub fn front_proxy(&self) -> Option<&Arc<FrontProxy>> {
@@ -147,28 +141,27 @@ impl Clients {
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
         let Some((leaf, intermediates)) = chain.split_first() else { return Peer::default() };
         let is_user =
-            self.0.users.as_ref().is_some_and(|ca| ca.has_signed(leaf, intermediates, now));
+            self.0.client_ca.as_ref().is_some_and(|ca| ca.has_signed(leaf, intermediates, now));
         let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(ca, front_proxy)| {
             ca.has_signed(leaf, intermediates, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
         // Ignore certificates that have already expired: they are not part of the verified path.
         let expires_at = chain
             .iter()
-            .filter_map(end)
+            .filter_map(not_after)
             .filter(|end| end.as_second() >= now.as_secs().cast_signed())
             .min();
         Peer {
             user: if is_user { user(leaf).map(Arc::new) } else { None },
             is_front_proxy,
             is_untrusted: !is_user,
-            ends: expires_at,
+            expires_at,
         }
     }
 }
 
 /// A certificate's expiry time; `None` if it never expires (`notAfter` is the last second of 9999).
-#[deprecated(note = "end=>not_after")]
-fn end(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
+fn not_after(certificate: &CertificateDer<'_>) -> Option<Timestamp> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     Timestamp::from_second(parsed.validity().not_after.timestamp()).ok()
 }

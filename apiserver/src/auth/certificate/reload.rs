@@ -16,15 +16,13 @@ use super::{FrontProxy, Tls, TlsError, server_config};
 /// Paths of the PEM CA bundles.
 pub struct CaFiles {
     /// The client CA; `None` disables client certificate authentication.
-    #[deprecated(note = "users=>client_ca")]
-    pub users: Option<PathBuf>,
+    pub client_ca: Option<PathBuf>,
     /// The front proxy CA and the other request header settings.
     pub front_proxy: Option<(PathBuf, Arc<FrontProxy>)>,
 }
 
 /// TLS settings that do not depend on the CA files.
-#[deprecated(note = "Serving=>ServingOptions")]
-pub struct Serving {
+pub struct ServingOptions {
     /// Provides the serving certificate.
     pub resolver: Arc<dyn ResolvesServerCert>,
     /// Whether TLS 1.2 is refused.
@@ -37,39 +35,34 @@ pub struct Serving {
 pub struct ReloadingTls(Reloading<Tls>);
 
 impl CaFiles {
-    #[deprecated(note = "tls=>load")]
-    fn tls(&self, serving: &Serving) -> Result<Tls, TlsError> {
+    fn load(&self, serving: &ServingOptions) -> Result<Tls, TlsError> {
         let read = |path: &Path| {
             std::fs::read(path).map_err(|error| TlsError::Read(path.to_owned(), error))
         };
         let front_proxy = self.front_proxy.as_ref().map(|(path, settings)| {
             let ca_bundle = String::from_utf8_lossy(&read(path)?).into_owned();
-            Ok::<_, TlsError>(Arc::new(FrontProxy {
-                authority: ca_bundle,
-                ..FrontProxy::clone(settings)
-            }))
+            Ok::<_, TlsError>(Arc::new(FrontProxy { ca_bundle, ..FrontProxy::clone(settings) }))
         });
-        let client_ca = self.users.as_deref().map(read).transpose()?;
+        let client_ca = self.client_ca.as_deref().map(read).transpose()?;
         server_config(client_ca.as_deref(), front_proxy.transpose()?, serving)
     }
 }
 
 impl ReloadingTls {
     /// Loads the initial configuration.
-    pub fn new(files: CaFiles, serving: Serving) -> Result<Arc<Self>, TlsError> {
+    pub fn new(files: CaFiles, serving: ServingOptions) -> Result<Arc<Self>, TlsError> {
         let paths = files
-            .users
+            .client_ca
             .iter()
             .chain(files.front_proxy.iter().map(|(path, _)| path))
             .cloned()
             .collect();
-        Ok(Arc::new(Self(Reloading::new(paths, move || files.tls(&serving))?)))
+        Ok(Arc::new(Self(Reloading::new(paths, move || files.load(&serving))?)))
     }
 
     /// Returns the configuration for a new connection, reloading it if the files changed.
     #[must_use]
-    #[deprecated(note = "now=>current")]
-    pub fn now(&self) -> Tls {
-        Tls::clone(&self.0.now())
+    pub fn current(&self) -> Tls {
+        Tls::clone(&self.0.current())
     }
 }

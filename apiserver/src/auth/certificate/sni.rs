@@ -29,18 +29,16 @@ pub struct SniCertificate {
 #[derive(Debug)]
 pub struct SniResolver {
     /// The default certificate, for unmatched names and clients without SNI.
-    #[deprecated(note = "usual=>default")]
-    pub usual: Arc<ReloadingCert>,
+    pub default: Arc<ReloadingCert>,
     /// Certificates for specific names. Configured names take precedence over a certificate's own
     /// names; among equal matches, the first certificate wins.
-    #[deprecated(note = "others=>named")]
-    pub others: Vec<SniCertificate>,
+    pub named: Vec<SniCertificate>,
 }
 
 impl SniResolver {
     fn select(&self, name: &str) -> Arc<CertifiedKey> {
         let others: Vec<_> =
-            self.others.iter().map(|other| (other.identity.now(), &other.names)).collect();
+            self.named.iter().map(|other| (other.identity.now(), &other.names)).collect();
         let wildcard =
             name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
         for pattern in [name, wildcard.as_str()] {
@@ -55,13 +53,13 @@ impl SniResolver {
                 return Arc::clone(identity);
             }
         }
-        self.usual.now()
+        self.default.now()
     }
 }
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(hello.server_name().map_or_else(|| self.usual.now(), |name| self.select(name)))
+        Some(hello.server_name().map_or_else(|| self.default.now(), |name| self.select(name)))
     }
 }
 
@@ -111,8 +109,8 @@ mod tests {
             names: names.iter().map(|name| (*name).to_owned()).collect(),
         };
         let resolver = SniResolver {
-            usual: identity(directory.path(), "usual.example"),
-            others: vec![
+            default: identity(directory.path(), "usual.example"),
+            named: vec![
                 named("public.example", &[]),
                 named("*.wide.example", &[]),
                 named("given.example", &["public.example", "*.more.example"]),

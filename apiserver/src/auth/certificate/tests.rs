@@ -88,8 +88,8 @@ impl ResolvesServerCert for NoCertificate {
     }
 }
 
-fn serving(resolver: Arc<dyn ResolvesServerCert>) -> Serving {
-    Serving { resolver, only_tls13: false, cipher_suites: Vec::new() }
+fn serving(resolver: Arc<dyn ResolvesServerCert>) -> ServingOptions {
+    ServingOptions { resolver, only_tls13: false, cipher_suites: Vec::new() }
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
         let front_proxy = front_proxy.map(|names| {
             let allowed_names = names.iter().map(|name| (*name).to_owned()).collect();
             Arc::new(FrontProxy {
-                authority: front_proxy_ca.pem.clone(),
+                ca_bundle: front_proxy_ca.pem.clone(),
                 allowed_names,
                 ..FrontProxy::default()
             })
@@ -111,7 +111,7 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
             &serving(Arc::new(NoCertificate)),
         )
         .unwrap();
-        let peer = tls.clients.peer(&[leaf], UnixTime::now());
+        let peer = tls.client_verifier.peer(&[leaf], UnixTime::now());
         (peer.user.map(|user| user.name.clone()), peer.is_front_proxy, peer.is_untrusted)
     };
     let ann = || Some("ann".to_owned());
@@ -127,11 +127,11 @@ fn front_proxy_and_user_certificates_are_not_interchangeable() {
 fn no_certificate_authenticates_a_user_without_client_ca() {
     let front_proxy_ca = TestCa::new("proxies");
     let front_proxy =
-        Arc::new(FrontProxy { authority: front_proxy_ca.pem.clone(), ..FrontProxy::default() });
+        Arc::new(FrontProxy { ca_bundle: front_proxy_ca.pem.clone(), ..FrontProxy::default() });
     for front_proxy in [None, Some(front_proxy)] {
         let tls =
             server_config(None, front_proxy.clone(), &serving(Arc::new(NoCertificate))).unwrap();
-        let peer = tls.clients.peer(&[front_proxy_ca.leaf("ann")], UnixTime::now());
+        let peer = tls.client_verifier.peer(&[front_proxy_ca.leaf("ann")], UnixTime::now());
         assert_eq!((peer.user, peer.is_front_proxy), (None, front_proxy.is_some()));
     }
     assert!(
@@ -152,19 +152,19 @@ fn added_ca_applies_to_next_connection() {
     };
     write(&original.pem);
     let reloading = ReloadingTls::new(
-        CaFiles { users: Some(client_ca.clone()), front_proxy: None },
+        CaFiles { client_ca: Some(client_ca.clone()), front_proxy: None },
         serving(Arc::new(NoCertificate)),
     )
     .unwrap();
     let is_trusted = |ca: &self::TestCa| {
-        !reloading.now().clients.peer(&[ca.leaf("ann")], UnixTime::now()).is_untrusted
+        !reloading.current().client_verifier.peer(&[ca.leaf("ann")], UnixTime::now()).is_untrusted
     };
     assert_eq!((is_trusted(&original), is_trusted(&added)), (true, false));
     write(&(original.pem.clone() + &added.pem));
     assert_eq!((is_trusted(&original), is_trusted(&added)), (true, true));
     // The new CA is also published to aggregated API servers.
     assert_eq!(
-        Trust::default().renewed(&reloading.now()).client_authority,
+        Trust::default().with_current_cas(&reloading.current()).client_ca,
         original.pem.clone() + &added.pem
     );
     write("-----BEGIN CERTIFICATE-----");
@@ -187,7 +187,10 @@ fn peer_expires_with_earliest_unexpired_certificate() {
             .unwrap();
     let expiry = |years: &[i32]| {
         let chain: Vec<_> = years.iter().map(|year| expiring_in(*year)).collect();
-        tls.clients.peer(&chain, UnixTime::now()).ends.map(|expiry| expiry.to_string())
+        tls.client_verifier
+            .peer(&chain, UnixTime::now())
+            .expires_at
+            .map(|expiry| expiry.to_string())
     };
     assert_eq!(expiry(&[2100, 2090, 2020]).as_deref(), Some("2090-01-01T00:00:00Z"));
     assert_eq!(expiry(&[]), None);
@@ -259,7 +262,7 @@ fn handshake(client: Arc<FixedCertificate>) -> Result<(Option<String>, bool), ru
         client.read_tls(&mut reply.as_slice()).unwrap();
         client.process_new_packets()?;
     }
-    let peer = tls.clients.peer(server.peer_certificates().unwrap(), UnixTime::now());
+    let peer = tls.client_verifier.peer(server.peer_certificates().unwrap(), UnixTime::now());
     Ok((peer.user.map(|user| user.name.clone()), peer.is_untrusted))
 }
 
@@ -333,7 +336,7 @@ fn tls_1_2_can_be_disabled() {
         let tls = server_config(
             Some(CA_PEM),
             None,
-            &Serving { only_tls13, ..serving(Arc::new(NoCertificate)) },
+            &ServingOptions { only_tls13, ..serving(Arc::new(NoCertificate)) },
         )
         .unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -364,7 +367,7 @@ fn tls_1_2_uses_only_configured_and_supported_cipher_suites() {
         "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305",
         "TLS_RSA_WITH_AES_128_CBC_SHA",
     ];
-    let serving = Serving {
+    let serving = ServingOptions {
         cipher_suites: names.map(str::to_owned).into(),
         ..serving(Arc::new(NoCertificate))
     };
@@ -391,7 +394,7 @@ fn corrupted_certificate_never_authenticates_as_another_user() {
         server_config(Some(client_ca.pem.as_bytes()), None, &serving(Arc::new(NoCertificate)))
             .unwrap();
     let names = |leaf: Vec<u8>| {
-        let peer = tls.clients.peer(&[CertificateDer::from(leaf)], UnixTime::now());
+        let peer = tls.client_verifier.peer(&[CertificateDer::from(leaf)], UnixTime::now());
         assert!(
             peer.user.is_some() || peer.is_untrusted,
             "a corrupted certificate must not be treated as a missing one"

@@ -16,7 +16,7 @@ use crate::{
 
 fn index() -> Index {
     let mut index = Index::default();
-    for (key, object) in roles::all().into_iter().chain(roles::of_controllers()) {
+    for (key, object) in roles::defaults().into_iter().chain(roles::for_controllers()) {
         let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
         let text = object.to_string();
         if key.kind.ends_with("Binding") {
@@ -30,7 +30,7 @@ fn index() -> Index {
 
 #[test]
 fn every_controller_without_own_prefix_has_a_kubernetes_role() {
-    let defaults = roles::all();
+    let defaults = roles::defaults();
     for name in USERS.keys() {
         let role = format!("system:controller:{name}");
         assert_ne!(

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::{
     file::{ClaimRule, Extra, File, IssuerFields, Jwt, Mapping, UserRule},
-    issuer::{ALGORITHMS, Issuer, Rule, Source, document, url_error},
+    issuer::{ALGORITHMS, Issuer, Rule, Source, default_discovery_url, url_error},
     reload::ConfigurationFile,
 };
 use crate::{
@@ -29,8 +29,9 @@ const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const KIND: &str = "AuthenticationConfiguration";
 const ISSUERS_MAX: usize = 64;
 
-static CLAIMS_ENVIRONMENT: LazyLock<Environment> =
-    LazyLock::new(|| Environment::new(Arc::new(NoTypes)).with("claims", Type::map(Type::Dyn)));
+static CLAIMS_ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
+    Environment::new(Arc::new(NoTypes)).with_variable("claims", Type::map(Type::Dyn))
+});
 
 static USER_ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let texts = || Type::list(Type::String);
@@ -43,7 +44,7 @@ static USER_ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     let mut types = TypeTable::default();
     types
         .insert("kubernetes.UserInfo", fields.map(|(name, type_)| (name.to_owned(), type_)).into());
-    Environment::new(Arc::new(types)).with("user", Type::object("kubernetes.UserInfo"))
+    Environment::new(Arc::new(types)).with_variable("user", Type::object("kubernetes.UserInfo"))
 });
 
 /// An invalid authentication configuration.
@@ -180,20 +181,20 @@ impl Validator<'_> {
             .user_rules(&format!("{field_path}.userValidationRules"), &jwt.user_validation_rules);
         let issuer = jwt.issuer;
         Some(Issuer {
-            document: if issuer.discovery_url.is_empty() {
-                document(&issuer.url)
+            discovery_url: if issuer.discovery_url.is_empty() {
+                default_discovery_url(&issuer.url)
             } else {
                 issuer.discovery_url
             },
             url: issuer.url,
-            authorities: issuer.certificate_authority.into_bytes(),
+            ca_bundle: issuer.certificate_authority.into_bytes(),
             algorithms: ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect(),
             audiences: issuer.audiences,
             groups: self.mapping(&format!("{mappings}.groups"), &jwt.claim_mappings.groups, true),
             uid: self.mapping(&format!("{mappings}.uid"), &jwt.claim_mappings.uid, false),
             extra: self.extra(&format!("{mappings}.extra"), &jwt.claim_mappings.extra),
             username: username?,
-            required,
+            required_claims: required,
             claim_rules,
             user_rules,
         })
@@ -249,7 +250,7 @@ impl Validator<'_> {
         }
         let ca_bundle = issuer.certificate_authority.as_bytes();
         if !ca_bundle.is_empty()
-            && let Err(detail) = tls::config(Trust::Authorities(ca_bundle), None)
+            && let Err(detail) = tls::config(Trust::CaBundle(ca_bundle), None)
         {
             self.invalid(
                 &format!("{field_path}.certificateAuthority"),
@@ -505,7 +506,7 @@ anonymous: {enabled: true, conditions: [{path: /livez}]}
         let config = config.unwrap();
         assert_eq!(config.anonymous, Some(Anonymous::Paths(vec!["/livez".into()])));
         let issuer = &config.issuers[0];
-        assert_eq!(issuer.document, "https://in.example/doc");
+        assert_eq!(issuer.discovery_url, "https://in.example/doc");
         let valid = json!({
             "exp": 100,
             "iat": 10,

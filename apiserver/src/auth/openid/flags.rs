@@ -1,6 +1,6 @@
 //! Builds an issuer from kube-apiserver's `--oidc-*` flags. Pure.
 
-use super::issuer::{ALGORITHMS, Issuer, Source, document, url_error};
+use super::issuer::{ALGORITHMS, Issuer, Source, default_discovery_url, url_error};
 
 /// The values of the `--oidc-*` flags.
 #[derive(Clone, Debug, Default)]
@@ -10,8 +10,7 @@ pub struct Settings {
     /// `--oidc-client-id`.
     pub client_id: String,
     /// PEM contents of `--oidc-ca-file`; if empty, the system's root CAs are used.
-    #[deprecated(note = "authorities=>ca_bundle")]
-    pub authorities: Vec<u8>,
+    pub ca_bundle: Vec<u8>,
     /// `--oidc-username-claim`.
     pub username_claim: String,
     /// `--oidc-username-prefix`.
@@ -31,8 +30,7 @@ impl Issuer {
     ///
     /// # Errors
     /// Returns all validation errors, each naming its flag.
-    #[deprecated(note = "of_flags=>from_flags")]
-    pub fn of_flags(settings: Settings) -> Result<Option<Self>, Vec<String>> {
+    pub fn from_flags(settings: Settings) -> Result<Option<Self>, Vec<String>> {
         if settings.issuer_url.is_empty() && settings.client_id.is_empty() {
             return Ok(None);
         }
@@ -73,16 +71,16 @@ impl Issuer {
         let groups =
             Source::Claim { name: settings.groups_claim.clone(), prefix: settings.groups_prefix };
         Ok(Some(Self {
-            document: document(&settings.issuer_url),
+            discovery_url: default_discovery_url(&settings.issuer_url),
             url: settings.issuer_url,
-            authorities: settings.authorities,
+            ca_bundle: settings.ca_bundle,
             algorithms,
             audiences: vec![settings.client_id],
             username: Source::Claim { name: settings.username_claim, prefix },
             groups: (!settings.groups_claim.is_empty()).then_some(groups),
             uid: None,
             extra: Vec::new(),
-            required,
+            required_claims: required,
             claim_rules: Vec::new(),
             user_rules: Vec::new(),
         }))
@@ -113,7 +111,7 @@ mod tests {
 
     #[test]
     fn claims_are_validated_and_mapped_to_user() {
-        let issuer = Issuer::of_flags(settings()).unwrap().unwrap();
+        let issuer = Issuer::from_flags(settings()).unwrap().unwrap();
         let valid = json!({
             "exp": 100,
             "aud": ["x", "kube"],
@@ -143,7 +141,7 @@ mod tests {
         }
         let by_email =
             Settings { username_claim: "email".into(), required_claims: Vec::new(), ..settings() };
-        let email_issuer = Issuer::of_flags(by_email).unwrap().unwrap();
+        let email_issuer = Issuer::from_flags(by_email).unwrap().unwrap();
         let user = |verified: Value| {
             let claims = json!({
                 "exp": 100,
@@ -161,16 +159,16 @@ mod tests {
 
     #[test]
     fn all_flag_errors_are_reported_together() {
-        assert!(Issuer::of_flags(Settings::default()).unwrap().is_none());
+        assert!(Issuer::from_flags(Settings::default()).unwrap().is_none());
         let invalid = Settings {
             issuer_url: "http://id.example".into(),
             required_claims: vec!["team".into()],
             signing_algorithms: vec!["HS256".into()],
             ..settings()
         };
-        assert_eq!(Issuer::of_flags(invalid).unwrap_err().len(), 3);
+        assert_eq!(Issuer::from_flags(invalid).unwrap_err().len(), 3);
         assert_eq!(
-            Issuer::of_flags(Settings { client_id: String::new(), ..settings() })
+            Issuer::from_flags(Settings { client_id: String::new(), ..settings() })
                 .unwrap_err()
                 .len(),
             1

@@ -29,11 +29,9 @@ pub struct Issuer {
     /// The expected `iss` claim.
     pub url: String,
     /// URL of the discovery document.
-    #[deprecated(note = "document=>discovery_url")]
-    pub document: String,
+    pub discovery_url: String,
     /// PEM CA bundle for the issuer's TLS certificate; if empty, the system's root CAs are used.
-    #[deprecated(note = "authorities=>ca_bundle")]
-    pub authorities: Vec<u8>,
+    pub ca_bundle: Vec<u8>,
     /// Accepted signature algorithms.
     pub algorithms: Vec<Algorithm>,
     /// A token must have at least one of these audiences.
@@ -44,8 +42,7 @@ pub struct Issuer {
     /// Expressions for the user's extra attributes, by key.
     pub(super) extra: Vec<(String, Program)>,
     /// Required claims and their values.
-    #[deprecated(note = "required=>required_claims")]
-    pub(super) required: Vec<(String, String)>,
+    pub(super) required_claims: Vec<(String, String)>,
     /// Validation rules for the claims.
     pub(super) claim_rules: Vec<Rule>,
     /// Validation rules for the resulting user.
@@ -69,8 +66,7 @@ pub(super) struct Rule {
 }
 
 /// The default URL of an issuer's discovery document.
-#[deprecated(note = "document=>default_discovery_url")]
-pub(super) fn document(issuer: &str) -> String {
+pub(super) fn default_discovery_url(issuer: &str) -> String {
     format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'))
 }
 
@@ -88,8 +84,7 @@ pub(super) fn url_error(url: &str) -> Option<&'static str> {
 
 /// A token's claims, both as JSON and as CEL variables.
 struct Claims<'a> {
-    #[deprecated(note = "all=>json")]
-    all: &'a Map<String, Value>,
+    json: &'a Map<String, Value>,
     variables: BTreeMap<String, CelValue>,
 }
 
@@ -109,11 +104,11 @@ impl Issuer {
     ) -> anyhow::Result<UserInfo> {
         self.verify(claims, now).context("oidc: verify token")?;
         let variables = variable("claims", &Value::Object(claims.clone()));
-        let claims = Claims { all: claims, variables };
+        let claims = Claims { json: claims, variables };
         let Identity { name, groups, uid } = self.identity(&claims)?;
         let extra = self.extra_attributes(&claims)?;
         if let Some((name, expected)) =
-            self.required.iter().find(|(name, expected)| claims.text(name) != expected)
+            self.required_claims.iter().find(|(name, expected)| claims.text(name) != expected)
         {
             let actual = claims.text(name);
             bail!(
@@ -121,12 +116,12 @@ impl Issuer {
                  {expected}"
             );
         }
-        check(&self.claim_rules, &claims.variables)?;
+        check_rules(&self.claim_rules, &claims.variables)?;
         if !self.user_rules.is_empty() {
             // As in Kubernetes, the rules are evaluated before `system:authenticated` is added to
             // the groups.
             let user = json!({ "username": name, "groups": groups, "uid": uid, "extra": extra });
-            check(&self.user_rules, &variable("user", &user))?;
+            check_rules(&self.user_rules, &variable("user", &user))?;
         }
         Ok(UserInfo { uid, extra, ..UserInfo::authenticated(name, groups) })
     }
@@ -140,7 +135,7 @@ impl Issuer {
         if seconds("nbf").is_some_and(|not_before| not_before > now) {
             bail!("current time before the nbf (not before) time");
         }
-        let audiences = texts(claims.get("aud")).unwrap_or_default();
+        let audiences = string_list(claims.get("aud")).unwrap_or_default();
         if !audiences.iter().any(|audience| self.audiences.contains(audience)) {
             bail!("expected audience in {:?} got {audiences:?}", self.audiences);
         }
@@ -149,17 +144,22 @@ impl Issuer {
 
     /// Maps the claims to the user's name, groups and UID.
     fn identity(&self, claims: &Claims<'_>) -> anyhow::Result<Identity> {
-        let name = self.username.text(claims).context("oidc: username")?;
+        let name = self.username.evaluate_string(claims).context("oidc: username")?;
         if name.is_empty() {
             bail!("oidc: empty username is not allowed");
         }
         let is_email = matches!(&self.username, Source::Claim { name, .. } if name == "email");
-        if is_email && claims.all.get("email_verified").is_some_and(|verified| *verified != true) {
+        if is_email && claims.json.get("email_verified").is_some_and(|verified| *verified != true) {
             bail!("oidc: email not verified");
         }
-        let groups =
-            self.groups.as_ref().map_or_else(|| Ok(Vec::new()), |source| source.texts(claims));
-        let uid = self.uid.as_ref().map_or_else(|| Ok(String::new()), |source| source.text(claims));
+        let groups = self
+            .groups
+            .as_ref()
+            .map_or_else(|| Ok(Vec::new()), |source| source.evaluate_strings(claims));
+        let uid = self
+            .uid
+            .as_ref()
+            .map_or_else(|| Ok(String::new()), |source| source.evaluate_string(claims));
         Ok(Identity {
             name,
             groups: groups.context("oidc: groups")?,
@@ -179,7 +179,8 @@ impl Issuer {
             );
         }
         for (key, program) in &self.extra {
-            let values = evaluate(program, &claims.variables).and_then(|value| texts(Some(&value)));
+            let values =
+                evaluate(program, &claims.variables).and_then(|value| string_list(Some(&value)));
             let values = values.with_context(|| format!("oidc: extra {key}"))?;
             if !values.is_empty() {
                 extra.insert(key.clone(), values);
@@ -191,14 +192,13 @@ impl Issuer {
 
 impl Claims<'_> {
     fn text(&self, name: &str) -> &str {
-        self.all.get(name).and_then(Value::as_str).unwrap_or_default()
+        self.json.get(name).and_then(Value::as_str).unwrap_or_default()
     }
 }
 
 impl Source {
     /// Evaluates the source to a single string.
-    #[deprecated(note = "text=>evaluate_string")]
-    fn text(&self, claims: &Claims<'_>) -> anyhow::Result<String> {
+    fn evaluate_string(&self, claims: &Claims<'_>) -> anyhow::Result<String> {
         match self {
             Self::Claim { name, prefix } => match claims.text(name) {
                 "" => Err(anyhow!("claim {name:?} not present")),
@@ -212,14 +212,13 @@ impl Source {
     }
 
     /// Evaluates the source to a list of strings; empty if the claim is missing.
-    #[deprecated(note = "texts=>evaluate_strings")]
-    fn texts(&self, claims: &Claims<'_>) -> anyhow::Result<Vec<String>> {
+    fn evaluate_strings(&self, claims: &Claims<'_>) -> anyhow::Result<Vec<String>> {
         match self {
             Self::Claim { name, prefix } => {
-                let actual = texts(claims.all.get(name))?;
+                let actual = string_list(claims.json.get(name))?;
                 Ok(actual.into_iter().map(|text| format!("{prefix}{text}")).collect())
             }
-            Self::Expression(program) => texts(Some(&evaluate(program, &claims.variables)?)),
+            Self::Expression(program) => string_list(Some(&evaluate(program, &claims.variables)?)),
         }
     }
 }
@@ -235,8 +234,7 @@ fn evaluate(program: &Program, variables: &BTreeMap<String, CelValue>) -> anyhow
     to_json(&value).context("the expression's value cannot be converted to JSON")
 }
 
-#[deprecated(note = "check=>check_rules")]
-fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Result<()> {
+fn check_rules(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Result<()> {
     for rule in rules {
         if evaluate(&rule.program, variables).context("oidc: error evaluating a rule")? != true {
             bail!("oidc: {}", rule.message);
@@ -246,8 +244,7 @@ fn check(rules: &[Rule], variables: &BTreeMap<String, CelValue>) -> anyhow::Resu
 }
 
 /// Reads a string or a list of strings, dropping empty ones.
-#[deprecated(note = "texts=>string_list")]
-fn texts(value: Option<&Value>) -> anyhow::Result<Vec<String>> {
+fn string_list(value: Option<&Value>) -> anyhow::Result<Vec<String>> {
     let items = match value {
         None | Some(Value::Null) => &[],
         Some(Value::Array(items)) => items.as_slice(),

@@ -132,7 +132,7 @@ impl OpenId {
 
     /// Fetches the discovery document and returns its `jwks_uri`.
     async fn discover_jwks_uri(&self) -> anyhow::Result<String> {
-        let document = self.get(&self.issuer.document).await?;
+        let document = self.get(&self.issuer.discovery_url).await?;
         if document["issuer"] != self.issuer.url.as_str() {
             bail!("the discovery document names a different issuer: {}", document["issuer"]);
         }
@@ -158,10 +158,10 @@ impl OpenId {
 
     async fn get(&self, url: &str) -> anyhow::Result<Value> {
         let target = Target::from_client_config(&json!({ "url": url }))?;
-        let trust = if self.issuer.authorities.is_empty() {
-            tls::Trust::Machine
+        let trust = if self.issuer.ca_bundle.is_empty() {
+            tls::Trust::SystemRoots
         } else {
-            tls::Trust::Authorities(&self.issuer.authorities)
+            tls::Trust::CaBundle(&self.issuer.ca_bundle)
         };
         let request =
             Request::get(&target.path).body(Full::new(Bytes::new())).map_err(anyhow::Error::msg)?;

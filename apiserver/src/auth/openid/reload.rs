@@ -31,16 +31,14 @@ pub struct ConfigurationFile {
     /// The contents at the last read.
     pub text: Vec<u8>,
     /// The ServiceAccount token issuer, which the file must not list.
-    #[deprecated(note = "own=>service_account_issuer")]
-    pub own: String,
+    pub service_account_issuer: String,
     /// The anonymous access settings at startup, which a reload must not change.
     pub anonymous: Option<Anonymous>,
 }
 
 /// The issuers from one version of the configuration.
 struct IssuerSet {
-    #[deprecated(note = "all=>issuers")]
-    all: Arc<[Arc<OpenId>]>,
+    issuers: Arc<[Arc<OpenId>]>,
     /// Cancels the background tasks of these issuers.
     cancel_token: CancellationToken,
 }
@@ -49,7 +47,7 @@ impl IssuerSet {
     fn start(issuers: Vec<Issuer>, shutdown: &CancellationToken) -> Self {
         let cancel_token = shutdown.child_token();
         Self {
-            all: issuers
+            issuers: issuers
                 .into_iter()
                 .map(|issuer| OpenId::start(issuer, cancel_token.clone()))
                 .collect(),
@@ -60,8 +58,7 @@ impl IssuerSet {
 
 /// The currently trusted issuers.
 pub struct Issuers {
-    #[deprecated(note = "now=>current")]
-    now: RwLock<IssuerSet>,
+    current: RwLock<IssuerSet>,
     reloads: Reloads,
 }
 
@@ -90,22 +87,21 @@ impl Issuers {
         shutdown: &CancellationToken,
     ) -> Arc<Self> {
         let this = Self {
-            now: RwLock::new(IssuerSet::start(issuers, shutdown)),
+            current: RwLock::new(IssuerSet::start(issuers, shutdown)),
             reloads: Reloads::new(server),
         };
         let this = Arc::new(this);
         if let Some(file) = file {
             this.reloads.register("apiserver_authentication_config_controller", registry);
-            this.reloads.in_force(&hash(&file.text));
+            this.reloads.set_active_hash(&hash(&file.text));
             tokio::spawn(Arc::clone(&this).poll_file(file, shutdown.clone()));
         }
         this
     }
 
     /// Returns the current issuers.
-    #[deprecated(note = "now=>current")]
-    pub fn now(&self) -> Arc<[Arc<OpenId>]> {
-        Arc::clone(&self.now.read().all)
+    pub fn current(&self) -> Arc<[Arc<OpenId>]> {
+        Arc::clone(&self.current.read().issuers)
     }
 
     async fn poll_file(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
@@ -118,7 +114,7 @@ impl Issuers {
                 if let Err(ReloadError { error, is_temporary }) =
                     self.reload(&mut file, &shutdown).await
                 {
-                    self.reloads.reloaded(false, Timestamp::now());
+                    self.reloads.record_reload(false, Timestamp::now());
                     let path = file.path.display();
                     tracing::error!(
                         %path, error = format!("{error:#}"),
@@ -146,7 +142,7 @@ impl Issuers {
         if text == file.text {
             return Ok(());
         }
-        let config = AuthenticationConfig::parse(&text, &file.own)
+        let config = AuthenticationConfig::parse(&text, &file.service_account_issuer)
             .map_err(anyhow::Error::msg)
             .and_then(|config| {
                 let is_same = config.anonymous == file.anonymous;
@@ -159,16 +155,16 @@ impl Issuers {
             ReloadError { error, is_temporary: false }
         })?;
         let new_set = IssuerSet::start(config.issuers, shutdown);
-        let ready = futures::future::join_all(new_set.all.iter().map(|issuer| issuer.ready()));
+        let ready = futures::future::join_all(new_set.issuers.iter().map(|issuer| issuer.ready()));
         if tokio::time::timeout(DISCOVERY_TIMEOUT, ready).await.is_err() {
             new_set.cancel_token.cancel();
             return Err(ReloadError::temporary(anyhow!(
                 "timed out waiting for OIDC discovery of all issuers"
             )));
         }
-        std::mem::replace(&mut *self.now.write(), new_set).cancel_token.cancel();
-        self.reloads.reloaded(true, Timestamp::now());
-        self.reloads.in_force(&hash(&text));
+        std::mem::replace(&mut *self.current.write(), new_set).cancel_token.cancel();
+        self.reloads.record_reload(true, Timestamp::now());
+        self.reloads.set_active_hash(&hash(&text));
         file.text = text;
         Ok(())
     }
@@ -213,13 +209,13 @@ mod tests {
         let mut file = ConfigurationFile {
             path: path.clone(),
             text: Vec::new(),
-            own: "https://own".to_owned(),
+            service_account_issuer: "https://own".to_owned(),
             anonymous: None,
         };
         let now = Timestamp::now();
         let token = signer
             .sign(&json!({ "iss": url, "aud": "kube", "sub": "ann", "exp": now.as_second() + 60 }));
-        let name = async || match issuers.now().first() {
+        let name = async || match issuers.current().first() {
             Some(issuer) => Some(issuer.user(&token, now).await.unwrap().unwrap().name),
             None => None,
         };

@@ -24,7 +24,7 @@ impl Signer {
     }
 
     pub fn sign(&self, claims: &Value) -> String {
-        let kid = self.keys.web_keys()["keys"][0]["kid"].as_str().map(str::to_owned);
+        let kid = self.keys.jwks()["keys"][0]["kid"].as_str().map(str::to_owned);
         jsonwebtoken::encode(
             &Header { kid, ..Header::new(Algorithm::ES256) },
             claims,
@@ -39,7 +39,7 @@ type Published = Arc<Mutex<(String, Value)>>;
 
 /// Starts an issuer that serves the signer's keys, and returns it with its URL.
 pub async fn start(signer: &Signer) -> (Extension, String, Published) {
-    let published = Arc::new(Mutex::new((String::new(), signer.keys.web_keys())));
+    let published = Arc::new(Mutex::new((String::new(), signer.keys.jwks())));
     let served = Arc::clone(&published);
     let server = Extension::start(&["localhost"], None, move |request: Request<Bytes>| {
         let (url, keys) = served.lock().clone();
@@ -70,14 +70,14 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
     let settings = Settings {
         issuer_url: url.clone(),
         client_id: "kube".into(),
-        authorities: server.ca.certificate.clone().into_bytes(),
+        ca_bundle: server.ca.certificate.clone().into_bytes(),
         username_claim: "sub".into(),
         username_prefix: "-".into(),
         signing_algorithms: vec!["ES256".into()],
         ..Settings::default()
     };
     let openid = OpenId::start_with(
-        Issuer::of_flags(settings).unwrap().unwrap(),
+        Issuer::from_flags(settings).unwrap().unwrap(),
         Duration::from_millis(10),
         CancellationToken::new(),
     );
@@ -88,7 +88,7 @@ async fn tokens_authenticate_before_and_after_key_rotation() {
         openid.user(&first.sign(&json!({"iss": "https://other.example"})), now).await.is_none()
     );
     assert!(openid.user("no token", now).await.is_none());
-    published.lock().1 = second.keys.web_keys();
+    published.lock().1 = second.keys.jwks();
     assert_eq!(openid.user(&second.sign(&claims), now).await.unwrap().unwrap().name, "ann");
     assert!(openid.user(&unknown_signer.sign(&claims), now).await.unwrap().is_err());
 }
@@ -104,7 +104,7 @@ async fn token_is_not_rejected_while_the_issuers_keys_are_unavailable() {
     };
     // Without its background task, the verifier never fetches the keys.
     let openid = OpenId {
-        issuer: Issuer::of_flags(settings).unwrap().unwrap(),
+        issuer: Issuer::from_flags(settings).unwrap().unwrap(),
         is_discovered: watch::Sender::default(),
         keys: watch::Sender::default(),
         refresh_requested: Notify::new(),

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use kontiki_metrics::histograms;
+use kontiki_metrics::histogram_family;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -29,12 +29,9 @@ struct CallLabels {
 
 #[derive(Clone)]
 pub struct Metrics {
-    #[deprecated(note = "seconds=>call_duration")]
-    seconds: Family<CallLabels, Histogram>,
-    #[deprecated(note = "signed=>sign_attempts")]
-    signed: Family<AttemptLabels, Counter>,
-    #[deprecated(note = "fetched=>fetch_attempts")]
-    fetched: Family<AttemptLabels, Counter>,
+    call_duration: Family<CallLabels, Histogram>,
+    sign_attempts: Family<AttemptLabels, Counter>,
+    fetch_attempts: Family<AttemptLabels, Counter>,
     last_fetch_timestamp: Gauge<f64, AtomicU64>,
     data_timestamp: Gauge<f64, AtomicU64>,
 }
@@ -44,9 +41,9 @@ impl Default for Metrics {
         let signed = Family::default();
         let fetched = Family::default();
         Self {
-            seconds: histograms(|| Histogram::new(LATENCY_BUCKETS)),
-            signed,
-            fetched,
+            call_duration: histogram_family(|| Histogram::new(LATENCY_BUCKETS)),
+            sign_attempts: signed,
+            fetch_attempts: fetched,
             last_fetch_timestamp: Gauge::default(),
             data_timestamp: Gauge::default(),
         }
@@ -59,13 +56,17 @@ impl Metrics {
         registry.register(
             name("request_duration_seconds"),
             "Latency of calls to the external JWT signer",
-            self.seconds.clone(),
+            self.call_duration.clone(),
         );
-        registry.register(name("sign_request"), "Attempts to sign a token", self.signed.clone());
+        registry.register(
+            name("sign_request"),
+            "Attempts to sign a token",
+            self.sign_attempts.clone(),
+        );
         registry.register(
             name("fetch_keys_request"),
             "Attempts to fetch the signer's keys",
-            self.fetched.clone(),
+            self.fetch_attempts.clone(),
         );
         registry.register(
             name("fetch_keys_success_timestamp"),
@@ -83,22 +84,20 @@ impl Metrics {
     pub fn record_call(&self, method: &str, code: &str, duration: Duration) {
         let labels =
             CallLabels { method: format!("/v1.ExternalJWTSigner/{method}"), code: code.to_owned() };
-        self.seconds.get_or_create(&labels).observe(duration.as_secs_f64());
+        self.call_duration.get_or_create(&labels).observe(duration.as_secs_f64());
     }
 
     /// Counts a signing attempt; `code` is the gRPC code if the call failed.
-    #[deprecated(note = "signed=>record_sign")]
-    pub fn signed(&self, code: Option<&str>, succeeded: bool) {
-        self.signed.get_or_create(&attempt_labels(code, succeeded)).inc();
+    pub fn record_sign(&self, code: Option<&str>, succeeded: bool) {
+        self.sign_attempts.get_or_create(&attempt_labels(code, succeeded)).inc();
     }
 
     /// Counts a key fetch; `time` is the signer's data timestamp if the fetch succeeded.
-    #[deprecated(note = "fetched=>record_fetch")]
-    pub fn fetched(&self, code: Option<&str>, time: Option<SystemTime>) {
-        self.fetched.get_or_create(&attempt_labels(code, time.is_some())).inc();
+    pub fn record_fetch(&self, code: Option<&str>, time: Option<SystemTime>) {
+        self.fetch_attempts.get_or_create(&attempt_labels(code, time.is_some())).inc();
         if let Some(time) = time {
-            self.last_fetch_timestamp.set(seconds(SystemTime::now()));
-            self.data_timestamp.set(seconds(time));
+            self.last_fetch_timestamp.set(unix_seconds(SystemTime::now()));
+            self.data_timestamp.set(unix_seconds(time));
         }
     }
 }
@@ -108,7 +107,6 @@ fn attempt_labels(code: Option<&str>, succeeded: bool) -> AttemptLabels {
     AttemptLabels { code: code.unwrap_or(other).to_owned() }
 }
 
-#[deprecated(note = "seconds=>unix_seconds")]
-fn seconds(time: SystemTime) -> f64 {
+fn unix_seconds(time: SystemTime) -> f64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }

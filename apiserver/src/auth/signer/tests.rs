@@ -118,7 +118,7 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
     let signer = Arc::new(Signer::new(&socket));
     let mut registry = Registry::default();
     let fake_signer = FakeSigner(Arc::clone(&signing_key));
-    let (lifetime, ()) = tokio::join!(signer.begin(&mut registry), async {
+    let (lifetime, ()) = tokio::join!(signer.initialize(&mut registry), async {
         // Start the signer late, so that the client has to wait for it.
         let stream = UnixListenerStream::new(UnixListener::bind(&socket).unwrap());
         let server = tonic::transport::Server::builder()
@@ -126,7 +126,7 @@ async fn external_signer_signs_tokens_and_rotates_keys() {
         tokio::spawn(server.serve_with_incoming(stream));
     });
     assert_eq!(lifetime.unwrap(), Duration::from_secs(7200));
-    let keys = Arc::new(Keys::of_signer(Arc::clone(&signer)));
+    let keys = Arc::new(Keys::from_signer(Arc::clone(&signer)));
     let handle =
         testing::server_with(Options { service_account_keys: keys, ..testing::options() }).await;
     call_as_admin(

@@ -125,7 +125,7 @@ fn bound_objects(credential: &Credential) -> Vec<Arc<str>> {
     let mut store_keys = Vec::new();
     for (key, namespace, reference) in objects {
         store_keys.extend(
-            registry::of(&key)
+            registry::find_by_key(&key)
                 .map(|resource| Arc::from(keys::object(resource, namespace, &reference.name))),
         );
     }

@@ -29,7 +29,7 @@ pub(crate) async fn run(server: Arc<ApiServer>) {
     let caches = &server.storage.caches;
     let bindable: Vec<_> = [SERVICE_ACCOUNTS, PODS, SECRETS, NODES]
         .iter()
-        .filter_map(|key| caches.of(registry::of(key)?))
+        .filter_map(|key| caches.get(registry::find_by_key(key)?))
         .collect();
     let mut revision = 0;
     let mut trust = server.authenticator.trust_hash();

@@ -60,7 +60,7 @@ fn validate_spec(spec: &Spec, is_self_review: bool, errors: &mut Errors) {
                 if key.is_empty() {
                     key.required("must be specified", errors);
                 }
-                requirement.operands(errors);
+                requirement.validate_operator_values(errors);
             },
         );
     }
@@ -70,8 +70,8 @@ fn validate_spec(spec: &Spec, is_self_review: bool, errors: &mut Errors) {
             "spec.resourceAttributes.labelSelector",
             errors,
             |requirement, errors| {
-                requirement.operands(errors);
-                requirement.label_and_values(errors);
+                requirement.validate_operator_values(errors);
+                requirement.validate_key_and_values(errors);
             },
         );
     }

@@ -42,7 +42,7 @@ role kontiki:vpa-editor part-of:admin part-of:edit
 pub async fn start(handle: &Handle, cancel: &CancellationToken) {
     let settings = &handle.server().options.settings;
     let is_listed = |plugins: &[String]| plugins.iter().any(|name| name == VERTICAL_AUTOSCALER);
-    if !is_listed(&settings.plugins_on) || is_listed(&settings.plugins_off) {
+    if !is_listed(&settings.enabled_plugins) || is_listed(&settings.disabled_plugins) {
         return;
     }
     let caches = &handle.server().storage.caches;
@@ -79,7 +79,7 @@ fn crd_name(key: &ResourceKey) -> String {
 }
 
 async fn maintain_crds(handle: Handle) {
-    let Some(resource) = registry::of(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
+    let Some(resource) = registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS) else { return };
     let storage = &handle.server().storage;
     let mut changes = storage.caches.changes_of(&[CUSTOM_RESOURCE_DEFINITIONS]);
     let mut backoff = CREATE_BACKOFF.start();

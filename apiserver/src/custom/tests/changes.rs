@@ -179,7 +179,7 @@ async fn stale_cleanup_keeps_objects_of_recreated_crd() {
     earlier["metadata"]["deletionTimestamp"] = json!("2020-01-01T00:00:00Z");
     earlier["metadata"]["finalizers"] = json!([kontiki_api::custom::crd::CLEANUP_FINALIZER]);
     assert_eq!(request_as_admin(&handle, Method::POST, FOOS, foo(json!({"size": 1}))).await.0, 201);
-    let crd_resource = registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
+    let crd_resource = registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS).unwrap();
     let finished = crate::custom::controller::finalize(&handle, crd_resource, &earlier).await;
     assert_eq!(
         request_as_admin(&handle, Method::GET, &format!("{FOOS}/a"), Value::Null).await.0,
@@ -223,7 +223,7 @@ async fn crd_replaced_with_namespaced_scope_serves_namespaced_objects() {
     second["metadata"]["uid"] = json!("second");
     second["spec"]["scope"] = json!("Namespaced");
     let key = crate::storage::keys::object(
-        registry::of(&CUSTOM_RESOURCE_DEFINITIONS).unwrap(),
+        registry::find_by_key(&CUSTOM_RESOURCE_DEFINITIONS).unwrap(),
         "",
         "foos.example.com",
     );

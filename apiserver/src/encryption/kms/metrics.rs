@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kontiki_metrics::{doubling, histograms};
+use kontiki_metrics::{doubling_histogram, histogram_family};
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
@@ -50,7 +50,7 @@ impl Metrics {
     /// `server_hash` is the value of the `apiserver_id_hash` label.
     pub fn new(server_hash: String) -> Self {
         Self {
-            call_duration: histograms(|| doubling(1e-4, 20)),
+            call_duration: histogram_family(|| doubling_histogram(1e-4, 20)),
             invalid_key_ids: Family::default(),
             cache_size: Family::default(),
             key_last_seen: Family::default(),

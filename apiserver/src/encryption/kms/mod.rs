@@ -30,12 +30,12 @@ use tokio_util::sync::CancellationToken;
 
 use self::{envelope::DataKey, metrics::Metrics, plugin::Plugin, seeds::SeedCache};
 use super::{
-    chain::Opened,
+    chain::Decrypted,
     error::{TransformError, aggregate},
     metrics::hash,
 };
 
-pub use plugin::Address;
+pub use plugin::PluginConfig;
 
 /// Prefix of KMS-encrypted values, followed by the provider name and a colon.
 pub const PREFIX: &str = "k8s:enc:kms:v2:";
@@ -71,13 +71,13 @@ pub struct Service {
 
 impl Service {
     /// Creates the provider without contacting the plugin.
-    pub fn new(address: Address) -> Self {
+    pub fn new(address: PluginConfig) -> Self {
         Self { plugin: Plugin::new(address), state: Mutex::default(), seeds: Mutex::default() }
     }
 
     /// The provider name in the configuration.
     pub fn name(&self) -> &str {
-        &self.plugin.address.name
+        &self.plugin.config.name
     }
 
     /// The error from the last health check, if any.
@@ -86,8 +86,7 @@ impl Service {
     }
 
     /// Encrypts a value into an envelope bound to the store key `store_key`.
-    #[deprecated(note = "seal=>encrypt")]
-    pub fn seal(
+    pub fn encrypt(
         &self,
         value: &[u8],
         store_key: &[u8],
@@ -116,8 +115,7 @@ impl Service {
     }
 
     /// Decrypts an envelope. [`Service::load_seed`] must have cached its seed.
-    #[deprecated(note = "open=>decrypt")]
-    pub fn open(&self, stored: &Bytes, store_key: &[u8]) -> Result<Opened, TransformError> {
+    pub fn decrypt(&self, stored: &Bytes, store_key: &[u8]) -> Result<Decrypted, TransformError> {
         let object = envelope::decode(stored.clone()).map_err(TransformError::kms)?;
         let cached = self.seeds.lock().get(&envelope::source_id(&object));
         let key = cached
@@ -129,12 +127,11 @@ impl Service {
             latest.key_id != object.key_id
                 || latest.encrypted_dek_source_type != object.encrypted_dek_source_type
         };
-        Ok(Opened { value, stale: self.state.lock().current.as_ref().is_some_and(differs) })
+        Ok(Decrypted { value, stale: self.state.lock().current.as_ref().is_some_and(differs) })
     }
 
     /// Calls the plugin to decrypt an envelope's seed, unless a result or error is already cached.
-    #[deprecated(note = "unlock=>load_seed")]
-    pub async fn unlock(&self, stored: &Bytes, metrics: &Metrics) {
+    pub async fn load_seed(&self, stored: &Bytes, metrics: &Metrics) {
         let Ok(object) = envelope::decode(stored.clone()) else { return };
         let id = envelope::source_id(&object);
         if self.seeds.lock().get(&id).is_some() {
@@ -164,8 +161,7 @@ impl Service {
     ///
     /// # Errors
     /// The plugin is unhealthy. The current seed remains in use until it expires.
-    #[deprecated(note = "check=>check_health")]
-    pub async fn check(&self, metrics: &Metrics) -> anyhow::Result<()> {
+    pub async fn check_health(&self, metrics: &Metrics) -> anyhow::Result<()> {
         let result = self.probe(metrics).await;
         self.state.lock().health_error = result.as_ref().err().map(|error| format!("{error:#}"));
         result
@@ -258,7 +254,7 @@ impl Service {
                     () = tokio::time::sleep(if was_healthy { HEALTHY_POLL_INTERVAL } else { UNHEALTHY_POLL_INTERVAL }) => {}
                 }
                 let Some(service) = service.upgrade() else { return };
-                let result = service.check(&metrics).await;
+                let result = service.check_health(&metrics).await;
                 if let Err(error) = &result {
                     tracing::warn!(
                         provider = service.name(),

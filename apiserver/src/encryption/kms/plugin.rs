@@ -17,8 +17,7 @@ use super::metrics::Metrics;
 
 /// Connection settings of a KMS plugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[deprecated(note = "Address=>PluginConfig")]
-pub struct Address {
+pub struct PluginConfig {
     /// The provider name in the configuration.
     pub name: String,
     /// Unix socket path. A leading `@` denotes an abstract socket.
@@ -28,20 +27,19 @@ pub struct Address {
 }
 
 pub struct Plugin {
-    #[deprecated(note = "address=>config")]
-    pub address: Address,
+    pub config: PluginConfig,
     client: OnceLock<KeyManagementServiceClient<Channel>>,
 }
 
 impl Plugin {
     /// Connects lazily, on the first call.
-    pub fn new(address: Address) -> Self {
-        Self { address, client: OnceLock::new() }
+    pub fn new(address: PluginConfig) -> Self {
+        Self { config: address, client: OnceLock::new() }
     }
 
     fn client(&self) -> KeyManagementServiceClient<Channel> {
         self.client
-            .get_or_init(|| KeyManagementServiceClient::new(plugin::channel(&self.address.path)))
+            .get_or_init(|| KeyManagementServiceClient::new(plugin::channel(&self.config.path)))
             .clone()
     }
 
@@ -80,9 +78,9 @@ impl Plugin {
         call: impl Future<Output = Result<Response<T>, Status>>,
     ) -> anyhow::Result<T> {
         let started_at = Instant::now();
-        let response = plugin::within(self.address.timeout, call).await;
+        let response = plugin::within(self.config.timeout, call).await;
         let code = plugin::code_name(response.as_ref().err().map_or(Code::Ok, Status::code));
-        metrics.record_call(&self.address.name, method, &code, started_at.elapsed());
+        metrics.record_call(&self.config.name, method, &code, started_at.elapsed());
         response.map_err(|status| anyhow!(plugin::error_message(&status)))
     }
 }

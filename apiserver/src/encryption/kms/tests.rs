@@ -104,7 +104,7 @@ async fn start(directory: &Path) -> Encryption {
         path,
         automatic_reload: false,
         server: "a".to_owned(),
-        root: Default::default(),
+        key_prefix: Default::default(),
     };
     Encryption::start(settings, &mut Registry::default(), CancellationToken::new()).await.unwrap()
 }
@@ -113,9 +113,9 @@ fn secrets() -> &'static Resource {
     registry::find("", "v1", "secrets").unwrap()
 }
 
-async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Opened, TransformError> {
-    encryption.unlock(stored).await;
-    encryption.open(secrets(), STORE_KEY, stored)
+async fn open(encryption: &Encryption, stored: &Bytes) -> Result<Decrypted, TransformError> {
+    encryption.load_seed(stored).await;
+    encryption.decrypt(secrets(), STORE_KEY, stored)
 }
 
 #[tokio::test]
@@ -126,18 +126,18 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     let first_server = start(directory.path()).await;
     let other = start(directory.path()).await;
     first_server.health().unwrap().unwrap();
-    let stored = first_server.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
+    let stored = first_server.encrypt(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
     assert!(stored.starts_with(b"k8s:enc:kms:v2:back:"), "{stored:?}");
     assert!(!stored.windows(6).any(|bytes| bytes == b"Secret"));
     for server in [&first_server, &other] {
         assert_eq!(
             open(server, &stored).await.unwrap(),
-            Opened { value: PLAINTEXT.into(), stale: false }
+            Decrypted { value: PLAINTEXT.into(), stale: false }
         );
     }
     // The value is bound to its store key, and plaintext values remain readable.
     assert_eq!(
-        other.open(secrets(), "/registry/secrets/default/t", &stored).unwrap_err().to_string(),
+        other.decrypt(secrets(), "/registry/secrets/default/t", &stored).unwrap_err().to_string(),
         "cipher: message authentication failed"
     );
     assert!(open(&first_server, &PLAINTEXT.into()).await.unwrap().stale);
@@ -145,7 +145,7 @@ async fn servers_sharing_a_plugin_decrypt_each_others_values() {
     *key.lock() = "two".to_owned();
     let restarted = start(directory.path()).await;
     assert!(open(&restarted, &stored).await.unwrap().stale);
-    let renewed = restarted.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
+    let renewed = restarted.encrypt(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
     assert!(!open(&restarted, &renewed).await.unwrap().stale);
 }
 
@@ -155,40 +155,40 @@ async fn key_change_rotates_seed_and_expired_seed_fails_writes() {
     let socket = directory.path().join("socket");
     let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
-    let service = Service::new(Address {
+    let service = Service::new(PluginConfig {
         name: "back".to_owned(),
         path: socket,
         timeout: Duration::from_secs(3),
     });
     let metrics = Metrics::new("a".to_owned());
     let source = |stored: &Bytes| envelope::decode(stored.clone()).unwrap().encrypted_dek_source;
-    let encrypt = |now: Timestamp| service.seal(PLAINTEXT, STORE_KEY.as_bytes(), now);
+    let encrypt = |now: Timestamp| service.encrypt(PLAINTEXT, STORE_KEY.as_bytes(), now);
     assert_eq!(
         encrypt(Timestamp::now()).unwrap_err().to_string(),
         "got unexpected nil transformer"
     );
-    service.check(&metrics).await.unwrap();
+    service.check_health(&metrics).await.unwrap();
     let first = encrypt(Timestamp::now()).unwrap();
-    service.check(&metrics).await.unwrap();
+    service.check_health(&metrics).await.unwrap();
     assert_eq!(
         source(&encrypt(Timestamp::now()).unwrap()),
         source(&first),
         "the seed is reused while the key ID is unchanged"
     );
     *key.lock() = "two".to_owned();
-    service.check(&metrics).await.unwrap();
+    service.check_health(&metrics).await.unwrap();
     let second = encrypt(Timestamp::now()).unwrap();
     assert_ne!(source(&second), source(&first));
     assert_eq!(
         (
-            service.open(&first, STORE_KEY.as_bytes()).unwrap().stale,
-            service.open(&second, STORE_KEY.as_bytes()).unwrap().stale
+            service.decrypt(&first, STORE_KEY.as_bytes()).unwrap().stale,
+            service.decrypt(&second, STORE_KEY.as_bytes()).unwrap().stale
         ),
         (true, false)
     );
     running.cancel();
     key.lock().clear();
-    assert!(service.check(&metrics).await.is_err());
+    assert!(service.check_health(&metrics).await.is_err());
     assert!(encrypt(Timestamp::now()).is_ok(), "writes succeed until the seed expires");
     let later = Timestamp::now() + SignedDuration::from_mins(4);
     assert!(
@@ -206,7 +206,7 @@ async fn failed_decryption_is_retried_after_plugin_recovers() {
     let key = Arc::new(Mutex::new("one".to_owned()));
     let running = plugin(&socket, &key);
     let stored =
-        start(directory.path()).await.seal(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
+        start(directory.path()).await.encrypt(secrets(), STORE_KEY, PLAINTEXT.into()).unwrap();
     running.cancel();
     std::fs::remove_file(&socket).unwrap();
     let encryption = start(directory.path()).await;
@@ -236,7 +236,7 @@ async fn server_serves_secret_encrypted_by_another_server() {
     let other = start(directory.path()).await;
     let handle = testing::server_with(Options { encryption, ..testing::options() }).await;
     let secret = r#"{"kind":"Secret","apiVersion":"v1","metadata":{"name":"s","namespace":"default"},"data":{"a":"dmFsdWU="}}"#;
-    let value = other.seal(secrets(), STORE_KEY, secret.into()).unwrap();
+    let value = other.encrypt(secrets(), STORE_KEY, secret.into()).unwrap();
     let put = etcdserverpb::PutRequest { key: STORE_KEY.into(), value, ..Default::default() };
     handle.server().options.kv.put(put).await.unwrap();
     let response =

@@ -40,7 +40,7 @@ pub async fn handle_delete(
     let written =
         delete_object(server, Some(&request), resource, namespace, name, &options).await?;
     match written {
-        DeleteOutcome::Removed(encoded) if resource.shows_deleted() => encode::object(
+        DeleteOutcome::Removed(encoded) if resource.returns_deleted_object() => encode::object(
             StatusCode::OK,
             resource,
             &encoded,
@@ -84,7 +84,7 @@ fn admission_request<'a>(
     name: &'a str,
     options: &Options,
 ) -> Result<Request<'a>, Status> {
-    let mut request = Request::of(call, resource, Operation::Delete, name)?;
+    let mut request = Request::from_call(call, resource, Operation::Delete, name)?;
     request.namespace = namespace;
     request.dry_run = options.dry_run;
     request.delete_options.clone_from(&options.admission_object);

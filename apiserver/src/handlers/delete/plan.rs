@@ -83,7 +83,7 @@ pub(super) fn plan_delete(
         return Ok(Mutation::Remove(object, key_claims));
     }
     let key_claims = if is_first_delete && resource.key == NAMESPACES {
-        namespace::end(&object)
+        namespace::start_termination(&object)
     } else {
         KeyClaims::default()
     };

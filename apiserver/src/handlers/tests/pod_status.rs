@@ -110,7 +110,7 @@ async fn stored(handle: &Handle) -> Option<Encoded> {
         handle
             .server()
             .storage
-            .get(registry::of(&PODS)?, "default", "p")
+            .get(registry::find_by_key(&PODS)?, "default", "p")
             .await
             .ok()?
             .encoded
@@ -119,7 +119,7 @@ async fn stored(handle: &Handle) -> Option<Encoded> {
 }
 
 async fn store(handle: &Handle, pod: &Value) {
-    let key = keys::object(registry::of(&PODS).unwrap(), "default", "p");
+    let key = keys::object(registry::find_by_key(&PODS).unwrap(), "default", "p");
     handle.server().storage.put_if(&[], &key, stored_bytes(pod)).await.unwrap();
 }
 
@@ -130,8 +130,13 @@ fn node() -> UserInfo {
 async fn uses_reduced_pod(handle: &Handle) -> bool {
     handle.server().storage.catch_up().await.unwrap();
     let user = node();
-    let mut request =
-        Request::new(&user, registry::of(&PODS).unwrap(), Operation::Update, "default", "p");
+    let mut request = Request::new(
+        &user,
+        registry::find_by_key(&PODS).unwrap(),
+        Operation::Update,
+        "default",
+        "p",
+    );
     request.subresource = "status";
     handle.server().admission.try_reduce(&mut request)
 }

@@ -302,7 +302,8 @@ async fn idle_watch_resumed_on_new_server_switches_to_the_cache() {
     let after = testing::additional_server(options()).await;
     let mut watcher =
         watch(&after, &format!("resourceVersion={old_revision}"), "application/json").await;
-    let cache = after.server().storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
+    let cache =
+        after.server().storage.caches.get(registry::find_by_key(&CONFIG_MAPS).unwrap()).unwrap();
     let subscription = cache
         .subscribe(WatchScope::Namespace("/registry/configmaps/default/".to_owned()), i64::MAX)
         .unwrap();
@@ -416,7 +417,7 @@ async fn cache_applies_multi_object_revision_atomically() {
         storage.kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
     }
     storage.catch_up().await.unwrap();
-    let cache = storage.caches.of(registry::of(&CONFIG_MAPS).unwrap()).unwrap();
+    let cache = storage.caches.get(registry::find_by_key(&CONFIG_MAPS).unwrap()).unwrap();
     let range_end = crate::storage::keys::range_end(prefix);
     storage
         .kv
@@ -428,7 +429,7 @@ async fn cache_applies_multi_object_revision_atomically() {
         .await
         .unwrap();
     let changed =
-        async || Some(cache.snapshot().under(prefix).count()).filter(|count| *count != COUNT);
+        async || Some(cache.snapshot().with_prefix(prefix).count()).filter(|count| *count != COUNT);
     assert_eq!(testing::eventually(changed).await, 0);
 }
 

@@ -149,7 +149,7 @@ impl Watch {
 
     async fn write_stored(&mut self, event: &mvccpb::Event) -> Result<(), WatchEnded> {
         for key_value in event.kv.iter().chain(&event.prev_kv) {
-            self.storage.encryption.unlock(&key_value.value).await;
+            self.storage.encryption.load_seed(&key_value.value).await;
         }
         match self.decode(event) {
             Ok(Some(event)) => self.write_event(&event, 1).await,

@@ -84,8 +84,8 @@ pub async fn handle(
 ) -> Result<Response<Body>, Status> {
     let info = &call.info;
     let accepted = negotiate::accept_stream(&call.headers, resource)?;
-    let options = Options::parse(resource, info, server.options.settings.watch_life)?;
-    let cache = server.storage.caches.of(resource).ok_or_else(Status::no_such_path)?;
+    let options = Options::parse(resource, info, server.options.settings.min_watch_timeout)?;
+    let cache = server.storage.caches.get(resource).ok_or_else(Status::no_such_path)?;
     let slot = limit::acquire(&server.watches, &call.user.name)?;
     let long_running = server.request_metrics.long_running(info, &call.headers);
     let socket = websocket::parse_upgrade(call)?;
@@ -149,7 +149,7 @@ pub async fn handle(
     // Get the cancellation token after the sync, so that earlier CRD changes do not end this watch.
     let cache_closed = cache.watch_cancellation();
     let shutdown = server.shutdown.clone();
-    let mut leader_lost = server.storage.cut_off.clone();
+    let mut leader_lost = server.storage.leader_lost.clone();
     let start = options.start;
     let body = watch.outbox.clone().into_body(async move {
         let _guards = (slot, long_running);
@@ -390,7 +390,7 @@ impl Watch {
     /// Whether the field selector uses custom resource fields. Their paths can differ by version,
     /// so objects are converted before matching.
     fn selects_custom_fields(&self) -> bool {
-        self.resource.strategy.custom().is_some() && self.fields.looks_inside()
+        self.resource.strategy.custom().is_some() && self.fields.needs_object_fields()
     }
 
     async fn convert_change(&mut self, change: &Change) -> Result<Change, WatchEnded> {

@@ -371,12 +371,12 @@ async fn cel_authorizer_uses_authorization_webhooks() {
         authorized_ttl: minute,
         unauthorized_ttl: minute,
         timeout: minute,
-        is_strict: true,
+        denies_on_failure: true,
         conditions: Vec::new(),
     });
     let authorization =
-        AuthorizationConfig { order: vec![AuthorizerConfig::Roles, authorizer], file: None };
-    let settings = Settings { authorities: authorization, ..Settings::default() };
+        AuthorizationConfig { order: vec![AuthorizerConfig::Rbac, authorizer], file: None };
+    let settings = Settings { authorization, ..Settings::default() };
     let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     let service_account = "authorizer.serviceAccount('default', 'a').group('').resource('pods')";
     let validations = json!([{

@@ -4,7 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn token_request_is_defaulted_before_admission_and_capped_after() {
-    let settings = Settings { token_life_max: Duration::from_secs(1000), ..Settings::default() };
+    let settings =
+        Settings { token_lifetime_max: Duration::from_secs(1000), ..Settings::default() };
     let handle = testing::server_with(Options { settings, ..testing::options() }).await;
     let rule = json!({
         "apiGroups": [""],

@@ -278,8 +278,12 @@ async fn watch_ends_when_its_signing_key_is_removed() {
     let path = directory.path().join("key");
     let replace_key = || {
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
-        kontiki_host::files::write_atomically(&path, pem.as_bytes(), kontiki_host::files::SECRET)
-            .unwrap();
+        kontiki_host::files::write_atomically(
+            &path,
+            pem.as_bytes(),
+            kontiki_host::files::SECRET_FILE_MODE,
+        )
+        .unwrap();
     };
     replace_key();
     let file = path.clone();
@@ -287,7 +291,7 @@ async fn watch_ends_when_its_signing_key_is_removed() {
         Reloading::new(vec![path.clone()], move || Keys::from_pem(&std::fs::read(&file).unwrap()))
             .unwrap();
     let fixture = Fixture::start(Options {
-        service_account_keys: Arc::new(Keys::of_files(files)),
+        service_account_keys: Arc::new(Keys::from_files(files)),
         ..testing::options()
     })
     .await;
@@ -376,7 +380,7 @@ async fn oidc_watch_ends_with_its_token_or_its_issuer() {
     options.settings.issuers_file = Some(openid::ConfigurationFile {
         path: path.clone(),
         text,
-        own: service_account_issuer,
+        service_account_issuer,
         anonymous: None,
     });
     let fixture = Fixture::start(options).await;

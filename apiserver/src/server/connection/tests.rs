@@ -118,7 +118,7 @@ async fn header_floods_and_oversized_bodies_are_rejected_early() {
 
 #[tokio::test]
 async fn expired_client_certificate_is_rejected_and_connection_closed() {
-    let client = Peer { ends: Some(Timestamp::UNIX_EPOCH), ..admin() };
+    let client = Peer { expires_at: Some(Timestamp::UNIX_EPOCH), ..admin() };
     let response = exchange(client, "GET /api/v1/pods HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert!(response.starts_with("HTTP/1.1 401"), "{response}");
 }
@@ -173,8 +173,8 @@ async fn hsts_header_is_sent_if_configured() {
 #[tokio::test]
 async fn cors_allows_configured_origins_without_authenticating_them() {
     let mut options = testing::options();
-    options.settings.origins =
-        cors::Origins::matching(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
+    options.settings.cors_origins =
+        cors::Origins::from_patterns(&[r"//shop\.example(:|$)".to_owned()]).unwrap();
     let server = testing::server_with(options).await;
     let request_from = async |method: &str, origin: &str| {
         let mut client_io = connect(&server, Peer::default());

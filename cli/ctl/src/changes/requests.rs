@@ -31,7 +31,7 @@ const RETRY_BACKOFF: Exponential =
     Exponential::new(Duration::from_millis(10), Duration::from_millis(1280));
 
 fn print_warnings(response: api::WriteResponse) -> api::WriteResponse {
-    output::warnings(&response.warnings);
+    output::print_warnings(&response.warnings);
     response
 }
 

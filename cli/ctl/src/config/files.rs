@@ -10,8 +10,8 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_client::grpc::Config;
 use kontiki_host::{
-    files::{Owner, write_for},
-    kubeconfig_lock::{LOCK_DEADLINE, Lock},
+    files::{Owner, write_with_owner},
+    kubeconfig_lock::{KUBECONFIG_LOCK_TIMEOUT, Lock},
 };
 use serde_json::{Value, json};
 
@@ -106,14 +106,14 @@ pub fn update_contexts(path: &Path, edit: impl FnOnce(&mut Vec<Value>, &mut Stri
     let file = fs::canonicalize(path).with_context(|| format!("find {}", path.display()))?;
     let metadata = fs::metadata(&file)?;
     ensure!(metadata.is_file(), "{} is not a regular file", path.display());
-    let _lock = Lock::take(path, LOCK_DEADLINE)?;
+    let _lock = Lock::acquire(path, KUBECONFIG_LOCK_TIMEOUT)?;
     let mut content = read(&file)?;
     let mut contexts = items(&content["contexts"]).to_vec();
     let mut current = text(&content[CURRENT_CONTEXT]).to_owned();
     edit(&mut contexts, &mut current);
     content["contexts"] = contexts.into();
     content[CURRENT_CONTEXT] = current.into();
-    write_for(
+    write_with_owner(
         Owner { uid: metadata.uid(), gid: metadata.gid() },
         &file,
         kontiki_yaml::encode(&content).as_bytes(),

@@ -220,7 +220,7 @@ fn resource_field(container: &Value, reference: &Value) -> String {
     let (list, name) = resource.split_once('.').unwrap_or_default();
     let scaled = |value: &Value| {
         let quantity = show(value).parse::<Quantity>().unwrap_or_default();
-        if name == "cpu" { quantity.milli() } else { quantity.whole() }.unsigned_abs()
+        if name == "cpu" { quantity.milli() } else { quantity.value() }.unsigned_abs()
     };
     let divisor = Some(scaled(&reference["divisor"]))
         .filter(|divisor| *divisor > 0)

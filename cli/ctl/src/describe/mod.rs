@@ -72,7 +72,7 @@ impl Arguments {
             }
         }
         if objects.is_empty() && errors.is_empty() {
-            output::no_resources(
+            output::print_no_resources(
                 targets.iter().map(|target| target.namespace.as_str()).max().unwrap_or_default(),
             );
         }

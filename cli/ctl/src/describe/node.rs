@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kontiki_api::{
-    kinds::pod::resources::{Amounts, pod_limits, pod_requests},
+    kinds::pod::resources::{ResourceQuantities, pod_limits, pod_requests},
     quantity::Quantity,
 };
 use serde_json::Value;
@@ -87,7 +87,7 @@ pub fn describe(document: &mut Document, node: &Value, related: &Related) {
 /// The summed requests or limits of a set of pods.
 #[derive(Default)]
 struct Totals {
-    amounts: Amounts,
+    amounts: ResourceQuantities,
     /// Whether each resource is printed with a binary suffix. As in Kubernetes, a sum keeps the
     /// format of its first quantity.
     has_binary_suffix: BTreeMap<String, bool>,

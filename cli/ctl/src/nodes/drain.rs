@@ -140,7 +140,7 @@ impl Arguments {
             return Ok(plan.errors);
         }
         if !plan.warnings.is_empty() {
-            output::warnings(&[plan.warnings.join("; ")]);
+            output::print_warnings(&[plan.warnings.join("; ")]);
         }
         let results = future::join_all(
             plan.evict.iter().map(|&index| self.evict_and_wait(session, &pods[index])),
@@ -254,7 +254,7 @@ impl Arguments {
                 .create(CreateRequest { resource, object, ..CreateRequest::default() })
                 .await?
         };
-        output::warnings(&response.warnings);
+        output::print_warnings(&response.warnings);
         Ok(())
     }
 

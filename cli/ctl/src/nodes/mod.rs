@@ -77,7 +77,7 @@ impl Selection {
             nodes.extend(session.fetch(&target).await?);
         }
         if nodes.is_empty() {
-            output::no_resources("");
+            output::print_no_resources("");
         }
         Ok(nodes)
     }
@@ -106,7 +106,7 @@ impl Selection {
                 .patch(request)
                 .await
                 .with_context(|| format!("unable to {verb} node {:?}", node.name()))?;
-            output::warnings(&response.warnings);
+            output::print_warnings(&response.warnings);
         }
         self.report(node, &format!("{verb}ed"))
     }

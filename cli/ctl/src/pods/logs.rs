@@ -160,7 +160,7 @@ impl Arguments {
                     .await?
                     .items;
                 if pods.is_empty() {
-                    output::no_resources(&session.namespace);
+                    output::print_no_resources(&session.namespace);
                 }
                 Ok(pods)
             }

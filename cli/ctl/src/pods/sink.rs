@@ -60,7 +60,7 @@ impl Sink {
             if to_stderr {
                 io::stderr().write_all(&bytes).context("write to stderr")
             } else {
-                output::raw(&bytes)
+                output::write_raw(&bytes)
             }
         };
         tokio::task::spawn_blocking(write).await?

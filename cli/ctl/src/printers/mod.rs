@@ -177,7 +177,7 @@ impl Printer {
             Format::Json => output::write(&json::to_string(&value)),
             Format::Name => output::write(&objects.iter().map(name_line).collect::<String>()),
             Format::JsonPath { template, allow_missing, as_json: false } => {
-                output::data(template.render(&value, *allow_missing)?.as_bytes())
+                output::write_chunk(template.render(&value, *allow_missing)?.as_bytes())
             }
             Format::JsonPath { template, allow_missing, as_json: true } => {
                 output::write(&template.render_json(&value, *allow_missing)?)

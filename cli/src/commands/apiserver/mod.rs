@@ -78,7 +78,7 @@ fn delayed_shutdown(
 async fn serve(options: ValidatedOptions) -> Result<()> {
     let cancel = delayed_shutdown(
         super::cancel_on_signal()?,
-        options.server.settings.leaving.clone(),
+        options.server.settings.draining.clone(),
         options.shutdown_delay,
     );
     if options.server.kubelet_client.is_some() && options.server.kubelet_ca.is_none() {

@@ -12,18 +12,18 @@ use anyhow::{anyhow, bail};
 use kontiki_api::registry;
 use kontiki_apiserver::{
     Settings as ServerSettings,
-    addresses::{NodePorts, ServiceNetworks},
+    addresses::{NodePortRange, ServiceNetworks},
     audit,
     auth::{front_proxy::UserHeaders, openid::AuthenticationConfig, user::Anonymous},
     authorization::AuthorizationConfig,
     server::ListenOptions,
-    storage::key_prefix::Root,
+    storage::key_prefix::KeyPrefix,
 };
 use kontiki_node::{
     api_server::{Audit, AuditPolicy, EncryptionConfigFile, FrontProxyOptions, Options, Signing},
-    files::Pair,
+    files::CertKeyPaths,
 };
-use kontiki_pki::{Authority, Leaf};
+use kontiki_pki::{CertificateAuthority, LeafSubject};
 use kontiki_store::ClientFiles;
 
 use crate::{
@@ -95,7 +95,7 @@ impl OptionsBuilder<'_> {
     }
 
     /// Returns the certificate and key paths. Records an error if only one of the two flags is set.
-    fn key_pair(&mut self, certificate: &str, key: &str) -> Option<Pair> {
+    fn key_pair(&mut self, certificate: &str, key: &str) -> Option<CertKeyPaths> {
         match (self.file(certificate), self.file(key)) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
@@ -268,20 +268,24 @@ impl OptionsBuilder<'_> {
 
     /// Returns the serving certificate and key from the flags, or a generated pair in `--cert-dir`
     /// if neither flag is set.
-    fn certificate(&mut self, advertise: IpAddr, networks: ServiceNetworks) -> Option<Pair> {
+    fn certificate(
+        &mut self,
+        advertise: IpAddr,
+        networks: ServiceNetworks,
+    ) -> Option<CertKeyPaths> {
         if self.file("tls-cert-file").is_some() || self.file("tls-private-key-file").is_some() {
             return self.key_pair("tls-cert-file", "tls-private-key-file");
         }
         let directory = PathBuf::from(self.settings.text("cert-dir"));
         let generated = ensure_self_signed_certificate(
             &directory,
-            &[advertise, networks.first.address(1), IpAddr::from([127, 0, 0, 1])],
+            &[advertise, networks.primary.address(1), IpAddr::from([127, 0, 0, 1])],
         );
         self.ok_or_record(generated, "cert-dir")
     }
 
     /// Returns the SNI certificates, each with its host names.
-    fn sni_certificates(&mut self) -> Vec<(Pair, Vec<String>)> {
+    fn sni_certificates(&mut self) -> Vec<(CertKeyPaths, Vec<String>)> {
         let entries = self.settings.semicolon_list("tls-sni-cert-key");
         entries
             .iter()
@@ -391,9 +395,9 @@ impl OptionsBuilder<'_> {
         };
         let mut server_settings = ServerSettings {
             transport_security: self.transport_security(),
-            origins: self.origins(),
+            cors_origins: self.origins(),
             external_address: self.external_address(),
-            root: Root::new(self.settings.text("etcd-prefix")),
+            key_prefix: KeyPrefix::new(self.settings.text("etcd-prefix")),
             only_tls13: self.settings.text("tls-min-version") == "VersionTLS13",
             cipher_suites: self.settings.list("tls-cipher-suites"),
             audiences: self.settings.list("api-audiences"),
@@ -404,9 +408,9 @@ impl OptionsBuilder<'_> {
                 .skip(1)
                 .collect(),
             anonymous: authentication.anonymous.unwrap_or(anonymous_from_flag),
-            authorities: self.authorizers(),
-            keys_uri: self.jwks_uri(),
-            kubelet_addresses: self.settings.list("kubelet-preferred-address-types"),
+            authorization: self.authorizers(),
+            jwks_uri: self.jwks_uri(),
+            kubelet_address_types: self.settings.list("kubelet-preferred-address-types"),
             bootstrap_tokens: self.settings.is_enabled("enable-bootstrap-token-auth"),
             requests_max,
             compaction_interval: self.settings.duration("etcd-compaction-interval"),
@@ -440,7 +444,7 @@ impl OptionsBuilder<'_> {
         let unreachable = unsigned("default-unreachable-toleration-seconds");
         let min_request_timeout = unsigned("min-request-timeout");
         let ports = self.ok_or_record(
-            NodePorts::parse(settings.text("service-node-port-range")),
+            NodePortRange::parse(settings.text("service-node-port-range")),
             "service-node-port-range",
         );
         let chance = self.ok_or_record(settings.text("goaway-chance").parse(), "goaway-chance");
@@ -494,7 +498,7 @@ fn default_route_address() -> anyhow::Result<IpAddr> {
 }
 
 /// Parses `CERT,KEY` or `CERT,KEY:NAME,NAME`.
-fn parse_sni_certificate(entry: &str) -> anyhow::Result<(Pair, Vec<String>)> {
+fn parse_sni_certificate(entry: &str) -> anyhow::Result<(CertKeyPaths, Vec<String>)> {
     let (files, names) = entry.split_once(':').unwrap_or((entry, ""));
     let list = |text: &str| {
         text.split(',')
@@ -514,14 +518,17 @@ fn parse_sni_certificate(entry: &str) -> anyhow::Result<(Pair, Vec<String>)> {
 
 /// Returns the certificate and key in `directory`, generating them if either is missing. The
 /// certificate file includes its CA.
-fn ensure_self_signed_certificate(directory: &Path, addresses: &[IpAddr]) -> anyhow::Result<Pair> {
+fn ensure_self_signed_certificate(
+    directory: &Path,
+    addresses: &[IpAddr],
+) -> anyhow::Result<CertKeyPaths> {
     let file = |extension: &str| directory.join(format!("{CERTIFICATE_NAME}.{extension}"));
     if !(file("crt").exists() && file("key").exists()) {
         std::fs::create_dir_all(directory)?;
         let names = ["kubernetes.default.svc", "kubernetes.default", "kubernetes", "localhost"]
             .map(str::to_owned);
-        let ca = Authority::generate("kontiki-apiserver-ca")?;
-        let leaf = Leaf {
+        let ca = CertificateAuthority::generate("kontiki-apiserver-ca")?;
+        let leaf = LeafSubject {
             common_name: CERTIFICATE_NAME,
             organizations: &[],
             dns_names: &names,

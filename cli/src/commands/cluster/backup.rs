@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_cluster::{
-    backup::{self, Location, RestoreOptions, Stored},
+    backup::{self, Location, RestoreOptions, StoredBackup},
     operator::Cluster,
 };
 use kontiki_host::output;
@@ -114,7 +114,8 @@ async fn create(cluster: &Cluster, server_name: Option<&str>) -> Result<()> {
     let progress = |server: &str, elapsed: Duration| {
         eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs())
     };
-    let (Stored { name, bytes }, status) = cluster.create_backup(server_name, progress).await?;
+    let (StoredBackup { name, bytes }, status) =
+        cluster.create_backup(server_name, progress).await?;
     output::line(printable(&format!(
         "{} saved {}/{name} ({})",
         name.server,
@@ -145,7 +146,7 @@ async fn list(cluster: &Cluster) -> Result<()> {
 
 /// Prints backups with their locations. Removes duplicates, because servers that share a location
 /// list the same backups.
-fn print_backups(backups: impl Iterator<Item = (String, Stored)>) -> Result<()> {
+fn print_backups(backups: impl Iterator<Item = (String, StoredBackup)>) -> Result<()> {
     let distinct: BTreeSet<_> =
         backups.map(|(location, stored)| (stored.name, location, stored.bytes)).collect();
     let rows = distinct.into_iter().map(|(name, location, bytes)| {

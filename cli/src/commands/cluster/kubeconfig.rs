@@ -47,7 +47,7 @@ pub async fn run(cluster: &Cluster, command: Command) -> Result<()> {
             output::write(text)
         }
         Command::List => super::print_table(
-            ["USER", "QOS_CGROUPS", "EXPIRES", "STATUS"],
+            ["USER", "GROUPS", "EXPIRES", "STATUS"],
             cluster.kubeconfigs().await?.into_iter().map(row),
         ),
         Command::Revoke { user } => revoke(cluster, &user).await,

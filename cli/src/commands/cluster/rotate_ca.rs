@@ -21,7 +21,7 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
     } else {
         cluster.start_ca_rotation().await?
     };
-    for user_provided in &rotation.kept {
+    for user_provided in &rotation.operator_keys {
         output::line(format_args!(
             "not replaced, because it is your own: {}",
             printable(user_provided)
@@ -44,7 +44,7 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
         printed = lines;
         Ok(())
     };
-    let result = cluster.follow_ca_rotation(rotation, timeout, print).await;
+    let result = cluster.wait_for_ca_rotation(rotation, timeout, print).await;
     let rotation = result.map_err(|error| {
         if output::is_closed(&error) { error } else { anyhow!(printable(&format!("{error:#}"))) }
     })?;
@@ -56,7 +56,7 @@ pub async fn run(cluster: &Cluster, confirm: bool, timeout: Duration) -> Result<
         );
     }
     let old_credentials = cluster
-        .older_credentials(
+        .credentials_issued_before(
             rotation.switched.context("the server reported no time for the new keys")?,
         )
         .await?;

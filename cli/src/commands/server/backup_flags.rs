@@ -87,7 +87,7 @@ impl BackupFlags {
                  plugins do not inherit it; set --backup-s3-ca-file to separate the two"
             );
         }
-        variables.reserve();
+        variables.set_for_process();
     }
 
     pub fn options(&self, data_dir: &Path, flags: &FlagValues) -> Result<backup::Options> {

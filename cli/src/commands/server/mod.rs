@@ -13,9 +13,9 @@ use anyhow::{Context, Result, ensure};
 use kontiki_cluster as cluster;
 use kontiki_cluster::{
     install,
-    join_client::Join,
-    server::{Created, EmbeddedAgent},
-    settings::Requested,
+    join_client::JoinConfig,
+    server::{CreatedCluster, EmbeddedAgent},
+    settings::RequestedSettings,
 };
 use kontiki_host::output;
 use kontiki_local::node_init::OUTPUT_IS_LOG;
@@ -92,7 +92,10 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
 }
 
 /// Validates the flags of `kontiki install server`, and reads the token.
-pub fn validate_for_install(arguments: &Arguments, flags: &FlagValues) -> Result<Option<Join>> {
+pub fn validate_for_install(
+    arguments: &Arguments,
+    flags: &FlagValues,
+) -> Result<Option<JoinConfig>> {
     ensure!(
         arguments.cluster_reset.is_none(),
         "--cluster-reset runs once: stop the service and give it to `kontiki server`"
@@ -125,7 +128,7 @@ fn check_controller_flags(arguments: &Arguments, flags: &FlagValues) -> Result<(
 fn cluster_options(
     arguments: &Arguments,
     flags: &FlagValues,
-    join: Option<Join>,
+    join: Option<JoinConfig>,
 ) -> Result<cluster::server::Options> {
     let cluster = &arguments.cluster;
     if cluster.disable_agent {
@@ -156,8 +159,8 @@ fn cluster_options(
         name: arguments.name.clone(),
         addresses,
         join,
-        initial: options::cluster_settings(arguments),
-        requested: Requested {
+        initial_settings: options::cluster_settings(arguments),
+        requested_settings: RequestedSettings {
             cluster_cidr: flags.if_set("cluster-cidr", &arguments.cluster_cidr),
             service_cidr: flags
                 .if_set("service-cluster-ip-range", &arguments.service_cluster_ip_range),
@@ -211,7 +214,7 @@ async fn run_in_cluster(
         anyhow::Ok(EmbeddedAgent {
             options,
             runtime: runtime.handle().clone(),
-            machine_stops: cancel_on_sigpwr()?,
+            machine_shutdown: cancel_on_sigpwr()?,
         })
     };
     let agent = agent_runtime.map(agent).transpose()?;
@@ -245,7 +248,7 @@ fn restart() -> std::io::Result<()> {
     Err(command.args(arguments).exec())
 }
 
-fn print_join_commands(created: &Created) {
+fn print_join_commands(created: &CreatedCluster) {
     // Keep tokens out of logs: a server token grants access to the server's keys, and logs are more
     // widely readable.
     let is_log =

@@ -183,7 +183,7 @@ fn api_server_settings(
         issuers: authentication.issuers,
         issuers_file: authentication.file,
         anonymous: anonymous_access(arguments.anonymous_auth, authentication.anonymous)?,
-        authorities: arguments.authorization.server_authorizers()?,
+        authorization: arguments.authorization.server_authorizers()?,
         ..Settings::default()
     };
     arguments.webhooks.apply_tokens(&mut settings)?;
@@ -314,7 +314,7 @@ mod tests {
         )
         .unwrap()
         .api_server;
-        let Signing::Local { others: verification_keys, .. } = options.signing else {
+        let Signing::Local { verification_keys, .. } = options.signing else {
             panic!("this server has the key")
         };
         assert_eq!(verification_keys, ["old", "next"].map(PathBuf::from));

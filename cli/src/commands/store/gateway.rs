@@ -9,7 +9,7 @@ use kontiki_store::standalone::Gateway;
 use crate::flags::{
     Kind::{Bool, Duration, List, Text},
     Settings,
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     Table, flag,
 };
 
@@ -52,14 +52,14 @@ pub static TABLE: Table = Table {
                 "insecure-discovery",
                 Bool,
                 "false",
-                Satisfied(NO_DNS_DISCOVERY),
+                Accepted(NO_DNS_DISCOVERY),
                 "Accept insecure SRV records",
             ),
             flag(
                 "trusted-ca-file",
                 Text,
                 "",
-                Satisfied(NO_DNS_DISCOVERY),
+                Accepted(NO_DNS_DISCOVERY),
                 "Path to the CA bundle for discovered members",
             ),
         ],

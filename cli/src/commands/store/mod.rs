@@ -99,7 +99,7 @@ fn load_settings(
     arguments: &[String],
     environment: &BTreeMap<String, String>,
 ) -> Result<Settings, Vec<String>> {
-    let config_file_var = flags::TABLE.variable("config-file");
+    let config_file_var = flags::TABLE.env_var_name("config-file");
     let config_file_env = environment
         .get(&config_file_var)
         .map(|path| (config_file_var, path.clone()))
@@ -155,7 +155,7 @@ fn run_proxy<P>(
     };
     logging::start_default()?;
     super::runtime()?.block_on(async {
-        serve(proxy, kontiki_node::systemd::ready, super::cancel_on_signal()?).await
+        serve(proxy, kontiki_node::systemd::notify_ready, super::cancel_on_signal()?).await
     })?;
     Ok(ExitCode::SUCCESS)
 }
@@ -207,12 +207,12 @@ async fn serve(
         },
         () = cancel.cancelled() => return Ok(ExitCode::SUCCESS),
     };
-    kontiki_node::files::restrict(&directory);
+    kontiki_node::files::restrict_to_owner(&directory);
     standalone::defragment_at_startup(&store, threshold_megabytes).await;
     let ready = async {
         if store.ready().await.is_ok() {
             tracing::info!("ready to serve client requests");
-            kontiki_node::systemd::ready();
+            kontiki_node::systemd::notify_ready();
         }
         std::future::pending::<()>().await;
     };

@@ -159,7 +159,7 @@ fn template_node(
 /// Parses a YAML or JSON configuration file.
 fn parse_yaml<T: DeserializeOwned>(contents: &[u8]) -> Result<T> {
     let document = kontiki_yaml::decode(contents).map_err(anyhow::Error::msg)?;
-    if let Some(repeated) = document.repeated.first() {
+    if let Some(repeated) = document.duplicate_keys.first() {
         bail!("{repeated}");
     }
     if !document.value.is_object() {

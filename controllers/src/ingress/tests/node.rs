@@ -11,13 +11,13 @@ use std::{
 use kontiki_client::reflector::ObjectKey;
 use kontiki_proxy::{
     endpoints::Family,
-    model::{Service, Slice},
+    model::{EndpointSlice, Service},
     ports::{
         Ledger,
-        claims::{self, Claim, Pod, Port, Scope},
+        claims::{self, Claim, PodClaims, Port, Scope},
         report,
     },
-    reserved::Reserved,
+    reserved::ReservedPorts,
     rules::{self, NodeContext},
     ruleset::State,
 };
@@ -105,21 +105,21 @@ impl Node {
         let pods: Vec<_> = self
             .pods
             .iter()
-            .map(|(key, pod)| (key.clone(), Pod::deserialize(pod).unwrap()))
+            .map(|(key, pod)| (key.clone(), PodClaims::deserialize(pod).unwrap()))
             .collect();
         let shards = cluster.shards.values();
         let users = shards.flat_map(|shard| {
             shard.ports().into_iter().map(|port| (port, shard.source.namespace.as_str()))
         });
-        let mut port_claims = claims::of_ingress(users);
+        let mut port_claims = claims::ingress_claims(users);
         port_claims.extend(
-            services.iter().flat_map(|(_, service)| claims::of_service(service, &[ADDRESS])),
+            services.iter().flat_map(|(_, service)| claims::service_claims(service, &[ADDRESS])),
         );
         port_claims.extend(pods.iter().flat_map(|(_, pod)| pod.0.clone()));
         let undecided = self.ledger.undecided_ports(&port_claims);
         let program =
             self.program.map(|port| Port::new("TCP", port)).filter(|port| undecided.contains(port));
-        port_claims.extend(program.map(|port| Claim::of_program(port, Scope::All)));
+        port_claims.extend(program.map(|port| Claim::for_program(port, Scope::All)));
         let ledger = Arc::new(Ledger::decide(Some(&self.ledger), port_claims, self.now));
         let has_changed = std::mem::replace(&mut self.ledger, ledger) != self.ledger;
 
@@ -145,7 +145,7 @@ impl Node {
             pod_cidr: String::new(),
             dns_address: None,
             loopback_load_balancers: None,
-            reserved: Reserved::default(),
+            reserved: ReservedPorts::default(),
             ports: Some(Arc::clone(&self.ledger)),
             unreachable: Arc::default(),
         };
@@ -159,9 +159,9 @@ impl Node {
                 "endpoints": [{"addresses": [address]}],
                 "ports": ports,
             });
-            let slices = [Arc::new(Slice::deserialize(slice).unwrap())];
+            let slices = [Arc::new(EndpointSlice::deserialize(slice).unwrap())];
             let fragment = rules::fragment(service, slices.iter(), &context, Family::V4);
-            self.rules.change(vec![((key.namespace.clone(), key.name.clone()), fragment)]);
+            self.rules.update(vec![((key.namespace.clone(), key.name.clone()), fragment)]);
             self.endpoints.insert(address, (*key).clone());
         }
     }

@@ -24,8 +24,7 @@ pub(super) struct LocalProvider {
 
 /// Builds the template Node for a new agent. It has the same resources as `reference_node`, because
 /// all nodes share one machine, but does not inherit custom labels, taints or devices.
-#[deprecated(note = "template=>build_template_node")]
-fn template(reference_node: &Node, labels: &Labels) -> Node {
+fn build_template_node(reference_node: &Node, labels: &Labels) -> Node {
     let mut node = Node { status: reference_node.status.clone(), ..Node::default() };
     node.status.allocatable.amounts.others.retain(|resource, _| resource.starts_with("hugepages-"));
     let derived = reference_node
@@ -45,7 +44,7 @@ impl Provider for LocalProvider {
         let labels = Labels::from([(GROUP_LABEL.to_owned(), NODE_GROUP.to_owned())]);
         let nodes_with_capacity = || nodes.iter().filter(|node| node.status.allocatable.pods > 0);
         let reference_node = nodes_with_capacity()
-            .find(|node| node.metadata.name == agents.model)
+            .find(|node| node.metadata.name == agents.reference_node)
             .or_else(|| nodes_with_capacity().next());
         // An initial agent that has not registered yet needs no replacement.
         let joining = agents
@@ -58,7 +57,8 @@ impl Provider for LocalProvider {
             fixed_nodes: &agents.names - &agents.autoscaled,
             nodes: agents.names,
             new_names: agents.free,
-            template: reference_node.map(|reference_node| template(reference_node, &labels)),
+            template: reference_node
+                .map(|reference_node| build_template_node(reference_node, &labels)),
             labels,
             ..Group::new(NODE_GROUP, min_size, agents.max.into(), *defaults)
         }])

@@ -23,7 +23,7 @@ use crate::{
     operator,
     protocol::Role,
     records::{self, OneTime, TokenRecord},
-    server::Running,
+    server::ServerContext,
 };
 
 /// Configuration of the cluster autoscaler.
@@ -45,7 +45,7 @@ pub enum ProviderConfig {
 }
 
 pub(super) fn run(
-    context: &Arc<Running>,
+    context: &Arc<ServerContext>,
     options: &Options,
     cancel: CancellationToken,
 ) -> BoxFuture<'static, ()> {
@@ -70,7 +70,7 @@ pub(super) fn run(
 }
 
 /// Issues one-time tokens that are bound to a node's name.
-struct JoinTokens(Arc<Running>);
+struct JoinTokens(Arc<ServerContext>);
 
 impl JoinTokens {
     /// Deletes the tokens for a name, and all one-time tokens that have expired.
@@ -92,7 +92,7 @@ impl JoinTokens {
 #[async_trait]
 impl Enrollment for JoinTokens {
     async fn issue_token(&self, node: &str, ttl: Duration) -> Result<JoinCredentials> {
-        let Running { client, server, .. } = &*self.0;
+        let ServerContext { client, server, .. } = &*self.0;
         anyhow::ensure!(self.0.ca_step.lock().is_none(), crate::ca_rotation::IN_PROGRESS);
         self.revoke(node).await?;
         let one_time = OneTime { node: Some(node.to_owned()), used_by: None };

@@ -51,8 +51,7 @@ pub struct Agents {
     pub free: Vec<String>,
     /// The node from which a new agent copies its kubelet settings.
     #[serde(rename = "model")]
-    #[deprecated(note = "model=>reference_node")]
-    pub model: String,
+    pub reference_node: String,
 }
 
 /// Returns a `/proc/self/fd` path to the socket that fits the `sun_path` length limit, and the

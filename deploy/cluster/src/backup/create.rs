@@ -12,7 +12,7 @@ use kontiki_node::files::read_text;
 use kontiki_store::kv::Kv;
 
 use super::{
-    Kind, Name, StagingDir, Stored,
+    Kind, Name, StagingDir, StoredBackup,
     archive::{self, Manifest},
     name::CLUSTER_DIGITS,
     run_on_dedicated_thread, secret,
@@ -20,7 +20,7 @@ use super::{
 use crate::{
     keys,
     records::{self, NodeRecord},
-    server::{Enrolled, Running},
+    server::{EnrolledServer, ServerContext},
     token,
 };
 
@@ -31,7 +31,7 @@ const BACKUP_TIMEOUT: Duration = Duration::from_hours(1);
 /// key rotation.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 5;
 
-impl Enrolled {
+impl EnrolledServer {
     /// The file with the secret of this server's backups.
     pub(crate) fn backup_secret_file(&self) -> PathBuf {
         self.options
@@ -66,7 +66,7 @@ impl Enrolled {
 }
 
 /// All backups in the server's location.
-pub async fn list(context: &Running) -> Result<Vec<Stored>> {
+pub async fn list(context: &ServerContext) -> Result<Vec<StoredBackup>> {
     let location = &context.server.options.backups.location;
     let thread_location = location.clone();
     let result = tokio::time::timeout(
@@ -78,8 +78,7 @@ pub async fn list(context: &Running) -> Result<Vec<Stored>> {
 }
 
 /// Takes and stores a backup. The caller must not take backups concurrently.
-#[deprecated(note = "take=>take_backup")]
-pub async fn take(context: &Arc<Running>, name: Name) -> Result<Stored> {
+pub async fn take_backup(context: &Arc<ServerContext>, name: Name) -> Result<StoredBackup> {
     let context = Arc::clone(context);
     let main_runtime = tokio::runtime::Handle::current();
     // Apply the timeout inside the backup thread, so that another backup cannot start while this
@@ -94,7 +93,7 @@ pub async fn take(context: &Arc<Running>, name: Name) -> Result<Stored> {
 }
 
 /// Deletes backups from the server's location.
-pub async fn delete(context: &Running, names: Vec<Name>) -> Result<()> {
+pub async fn delete(context: &ServerContext, names: Vec<Name>) -> Result<()> {
     let location = context.server.options.backups.location.clone();
     run_on_dedicated_thread(async move || {
         for name in &names {
@@ -106,10 +105,10 @@ pub async fn delete(context: &Running, names: Vec<Name>) -> Result<()> {
 }
 
 async fn write(
-    context: &Arc<Running>,
+    context: &Arc<ServerContext>,
     main_runtime: &tokio::runtime::Handle,
     name: Name,
-) -> Result<Stored> {
+) -> Result<StoredBackup> {
     let server = &context.server;
     let staging = StagingDir::create(server.options.directory().join("backup.tmp"))?;
     let snapshot = staging.0.join("snapshot");
@@ -132,12 +131,12 @@ async fn write(
     archive::pack(&manifest, &snapshot, &secret, &packed)
         .with_context(|| format!("write {}", packed.display()))?;
     server.options.backups.location.put(&name, &packed).await?;
-    Ok(Stored { name, bytes: packed.metadata()?.len() })
+    Ok(StoredBackup { name, bytes: packed.metadata()?.len() })
 }
 
 /// Saves a snapshot, and returns the exported cluster keys, which can decrypt its Secrets.
 async fn save_snapshot(
-    context: &Arc<Running>,
+    context: &Arc<ServerContext>,
     main_runtime: &tokio::runtime::Handle,
     path: &Path,
 ) -> Result<String> {
@@ -158,7 +157,7 @@ async fn save_snapshot(
 
 /// Exports the cluster's keys, using the operator's ServiceAccount key and encryption configuration
 /// if flags override them.
-fn export_active_keys(server: &Enrolled) -> Result<Vec<u8>> {
+fn export_active_keys(server: &EnrolledServer) -> Result<Vec<u8>> {
     let _guard = server.lock_keys()?;
     let credentials = server.credentials();
     let mut overrides =
@@ -171,7 +170,7 @@ fn export_active_keys(server: &Enrolled) -> Result<Vec<u8>> {
 
 /// Waits until this member has every acknowledged write, and checks that it can read Secrets.
 /// Otherwise retention would eventually replace good backups with stale or unreadable backups.
-async fn check_member(context: Arc<Running>) -> Result<()> {
+async fn check_member(context: Arc<ServerContext>) -> Result<()> {
     context.store.read_index().await.context("the store has no quorum")?;
     records::list::<NodeRecord>(&context.client)
         .await

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use kontiki_host::files::{SECRET, remove_if_exists};
+use kontiki_host::files::{SECRET_FILE_MODE, remove_if_exists};
 use serde::{Deserialize, Serialize};
 
 use super::{Name, s3};
@@ -30,8 +30,7 @@ pub enum Location {
 
 /// A backup in a location.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated(note = "Stored=>StoredBackup")]
-pub struct Stored {
+pub struct StoredBackup {
     pub name: Name,
     /// File size.
     pub bytes: u64,
@@ -83,7 +82,7 @@ impl Location {
 
     /// Lists the backups of all clusters, in no particular order. A missing directory is treated as
     /// empty.
-    pub async fn list(&self) -> Result<Vec<Stored>> {
+    pub async fn list(&self) -> Result<Vec<StoredBackup>> {
         let files = match self {
             Self::Local(directory) => list_directory(directory).map_err(Into::into),
             Self::S3(url) => url.list().await,
@@ -91,7 +90,7 @@ impl Location {
         let files = files.with_context(|| format!("list {self}"))?;
         Ok(files
             .into_iter()
-            .filter_map(|(name, bytes)| Some(Stored { name: Name::parse(&name)?, bytes }))
+            .filter_map(|(name, bytes)| Some(StoredBackup { name: Name::parse(&name)?, bytes }))
             .collect())
     }
 
@@ -154,7 +153,7 @@ fn copy_into(directory: &Path, name: &Name, file: &Path) -> Result<()> {
     remove_if_exists(&partial)?;
     let copy = || {
         let mut target =
-            File::options().write(true).create_new(true).mode(SECRET).open(&partial)?;
+            File::options().write(true).create_new(true).mode(SECRET_FILE_MODE).open(&partial)?;
         io::copy(&mut File::open(file)?, &mut target)?;
         target.sync_all()?;
         fs::rename(&partial, directory.join(name.to_string()))

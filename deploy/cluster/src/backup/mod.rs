@@ -22,10 +22,10 @@ use std::{num::NonZeroUsize, path::PathBuf, time::Duration};
 use anyhow::{Context, Result};
 
 pub use self::{
-    location::{Location, Stored},
+    location::{Location, StoredBackup},
     name::{Kind, Name},
-    restore::{RestoreOptions, Restored, restore, restore_isolated},
-    status::{Finished, Listing, Status, Ticket},
+    restore::{RestoreOptions, RestoredServer, restore, restore_isolated},
+    status::{FinishedBackup, Listing, Status, Ticket},
 };
 
 /// A server's backup configuration.

@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use kontiki_api::revocation;
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_node::files::read_text;
 
 use super::{
@@ -55,8 +55,7 @@ pub struct RestoreOptions {
 }
 
 /// A server that is ready to start.
-#[deprecated(note = "Restored=>RestoredServer")]
-pub struct Restored {
+pub struct RestoredServer {
     /// When the backup was taken.
     pub time: Timestamp,
     /// The server's name.
@@ -68,7 +67,7 @@ pub struct Restored {
 }
 
 /// Restores a backup, and calls `on_step` before each step that may take long. Blocks.
-pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result<Restored> {
+pub async fn restore(options: &RestoreOptions, on_step: impl Fn(&str)) -> Result<RestoredServer> {
     let address = options
         .address
         .map_or_else(|| machine::default_address(None, "--advertise-address"), Ok)?;
@@ -91,7 +90,7 @@ pub async fn restore_isolated(
     options: &RestoreOptions,
     address: IpAddr,
     on_step: impl Fn(&str),
-) -> Result<Restored> {
+) -> Result<RestoredServer> {
     restore_server(options, address, async |_, _| Ok(()), on_step).await
 }
 
@@ -101,9 +100,9 @@ async fn restore_server(
     address: IpAddr,
     check: impl AsyncFnOnce(&Manifest, &str) -> Result<()>,
     on_step: impl Fn(&str),
-) -> Result<Restored> {
+) -> Result<RestoredServer> {
     let secret = secret::read(&options.secret_file).context("--secret-file")?;
-    let name = machine::name(options.name.as_deref())?;
+    let name = machine::node_name(options.name.as_deref())?;
     let directory = options.data_dir.join("server");
     let _lock = machine::lock_directory(&directory)?;
     let store = options.store_dir.clone().unwrap_or_else(|| directory.join("store"));
@@ -144,7 +143,7 @@ async fn restore_server(
     write_atomically(
         &directory.join(revocation::FILE),
         &serde_json::to_vec(&manifest.revocations)?,
-        SECRET,
+        SECRET_FILE_MODE,
     )?;
     let url = protocol::url(address, manifest.settings.api_port);
     let vip = manifest.settings.vip;
@@ -152,7 +151,7 @@ async fn restore_server(
     state.servers = vec![address];
     state.epoch = next_epoch(manifest.epoch, Timestamp::now());
     StateFile::save(&directory, state)?;
-    Ok(Restored { time: manifest.time, name, url, vip })
+    Ok(RestoredServer { time: manifest.time, name, url, vip })
 }
 
 /// Derives the epoch from the clock. The backup's epoch plus one may be in use, if the cluster was
@@ -176,7 +175,7 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
     let tls = join_client::tls_config_with_ca(ca)?;
     let probe = async |address: IpAddr| {
         let url = ServerUrl::new(address, manifest.settings.api_port);
-        tokio::time::timeout(PROBE_TIMEOUT, join_client::info(&url, &tls))
+        tokio::time::timeout(PROBE_TIMEOUT, join_client::fetch_info(&url, &tls))
             .await
             .ok()?
             .ok()
@@ -199,7 +198,7 @@ async fn check_stopped(manifest: &Manifest, ca: &str) -> Result<()> {
 fn restore_store(snapshot: &Path, directory: &Path, name: &str, peer: SocketAddr) -> Result<()> {
     // Stage inside the directory, which may be a separate file system.
     let staging = StagingDir::create(directory.join(STAGING))?;
-    kontiki_node::files::restrict(directory);
+    kontiki_node::files::restrict_to_owner(directory);
     let mut options = kontiki_store::Options::new(name, staging.0.clone(), peer, peer);
     options.initial_cluster = vec![(name.to_owned(), format!("https://{peer}"))];
     // Use a random token: the member and cluster IDs are derived from it, and must differ from the

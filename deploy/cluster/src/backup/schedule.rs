@@ -9,7 +9,7 @@ use std::{num::NonZeroUsize, ops::RangeInclusive, time::Duration};
 
 use jiff::Timestamp;
 
-use super::{Kind, Name, Stored};
+use super::{Kind, Name, StoredBackup};
 
 /// Minimum and maximum grace period before a due backup is overdue. The backup interval is clamped
 /// to this range.
@@ -17,8 +17,7 @@ const GRACE_PERIOD: RangeInclusive<Duration> = Duration::from_mins(5)..=Duration
 
 /// The server's backups, newest first. Excludes future timestamps, which occur after the clock is
 /// set back: they would suspend the schedule and make retention delete every new backup.
-#[deprecated(note = "own=>server_backups")]
-pub fn own<'a>(stored: &'a [Stored], current: &Name) -> Vec<&'a Stored> {
+pub fn server_backups<'a>(stored: &'a [StoredBackup], current: &Name) -> Vec<&'a StoredBackup> {
     let mut backups: Vec<_> = stored
         .iter()
         .filter(|backup| backup.name.has_same_server(current) && backup.name.time <= current.time)
@@ -28,10 +27,10 @@ pub fn own<'a>(stored: &'a [Stored], current: &Name) -> Vec<&'a Stored> {
 }
 
 fn scheduled_backups<'a>(
-    stored: &'a [Stored],
+    stored: &'a [StoredBackup],
     current: &Name,
 ) -> impl Iterator<Item = &'a Name> + use<'a> {
-    own(stored, current)
+    server_backups(stored, current)
         .into_iter()
         .map(|backup| &backup.name)
         .filter(|name| name.kind == Kind::Scheduled)
@@ -42,7 +41,7 @@ fn age(time: Timestamp, now: Timestamp) -> Duration {
 }
 
 /// The time until the next scheduled backup; zero if it is due.
-pub fn time_until_due(stored: &[Stored], current: &Name, interval: Duration) -> Duration {
+pub fn time_until_due(stored: &[StoredBackup], current: &Name, interval: Duration) -> Duration {
     scheduled_backups(stored, current)
         .next()
         .map_or(Duration::ZERO, |last| interval.saturating_sub(age(last.time, current.time)))
@@ -50,8 +49,11 @@ pub fn time_until_due(stored: &[Stored], current: &Name, interval: Duration) -> 
 
 /// The scheduled backups in excess of `retention`. A backup gets its final name only when complete,
 /// so failed attempts never cause a good backup to be deleted.
-#[deprecated(note = "expired=>expired_backups")]
-pub fn expired(stored: &[Stored], current: &Name, retention: NonZeroUsize) -> Vec<Name> {
+pub fn expired_backups(
+    stored: &[StoredBackup],
+    current: &Name,
+    retention: NonZeroUsize,
+) -> Vec<Name> {
     scheduled_backups(stored, current).skip(retention.get()).cloned().collect()
 }
 
@@ -89,7 +91,7 @@ mod tests {
 
     /// Scheduled backups of this server at `hours`, plus backups at hour 1 that the schedule must
     /// ignore.
-    fn stored(hours: &[i64]) -> Vec<Stored> {
+    fn stored(hours: &[i64]) -> Vec<StoredBackup> {
         let others = [
             Name { kind: Kind::Manual, ..name(1) },
             Name { cluster: "bbbbbbbb".to_owned(), ..name(1) },
@@ -100,7 +102,7 @@ mod tests {
             .copied()
             .map(name)
             .chain(others)
-            .map(|name| Stored { name, bytes: 1 })
+            .map(|name| StoredBackup { name, bytes: 1 })
             .collect()
     }
 
@@ -126,7 +128,7 @@ mod tests {
             (&[12, 18, 98, 99], 2, &[]),
         ];
         for (hours, retention, expected) in cases {
-            let actual = expired(&stored(hours), &name(18), retention.try_into().unwrap());
+            let actual = expired_backups(&stored(hours), &name(18), retention.try_into().unwrap());
             assert_eq!(actual, expected.iter().copied().map(name).collect::<Vec<_>>(), "{hours:?}");
         }
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use ring::hmac;
 
 use super::encryption::Decryptor;
@@ -43,7 +43,7 @@ pub(crate) fn generate(path: &Path, pki: &Path) -> Result<()> {
     write_atomically(
         path,
         derive(&kontiki_node::files::read(&pki.join("ca.key"))?).as_bytes(),
-        SECRET,
+        SECRET_FILE_MODE,
     )
 }
 

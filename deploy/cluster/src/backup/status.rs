@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Stored;
+use super::StoredBackup;
 use crate::protocol::Outcome;
 
 /// A server's backup status.
@@ -15,11 +15,11 @@ pub struct Status {
     /// False if the schedule is off.
     pub is_scheduled: bool,
     /// The newest backup, scheduled or manual.
-    pub last: Option<Stored>,
+    pub last: Option<StoredBackup>,
     /// The sequence number of the latest [`Ticket`] that is not finished.
     pub pending: Option<u64>,
     /// The latest manual backup since the server started.
-    pub finished: Option<Finished>,
+    pub finished: Option<FinishedBackup>,
 }
 
 /// An accepted request for a manual backup. A backup may take longer than a request, so the client
@@ -35,13 +35,12 @@ pub struct Ticket {
 
 /// The outcome of a manual backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[deprecated(note = "Finished=>FinishedBackup")]
-pub struct Finished {
+pub struct FinishedBackup {
     /// The backup began after the [`Ticket`] with this sequence number, so it satisfies that ticket
     /// and all earlier ones.
     #[serde(rename = "number")]
     pub sequence: u64,
-    pub result: Outcome<Stored>,
+    pub result: Outcome<StoredBackup>,
 }
 
 /// The backups in one server's location.
@@ -51,5 +50,5 @@ pub struct Listing {
     pub server: String,
     /// Directory or S3 URL of the backups.
     pub location: String,
-    pub result: Outcome<Vec<Stored>>,
+    pub result: Outcome<Vec<StoredBackup>>,
 }

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_node::files::read_text;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -42,7 +42,7 @@ impl PrivateKey {
             return Ok(Self(key));
         }
         let key: [u8; 32] = rand::random();
-        write_atomically(&path, format!("{id} {}", hex::encode(key)).as_bytes(), SECRET)?;
+        write_atomically(&path, format!("{id} {}", hex::encode(key)).as_bytes(), SECRET_FILE_MODE)?;
         Ok(Self(key))
     }
 

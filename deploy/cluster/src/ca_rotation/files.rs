@@ -5,7 +5,7 @@ use std::{path::Path, time::Duration};
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use kontiki_host::files::{SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, remove_if_exists, write_atomically};
 use kontiki_node::files::{read, read_text};
 
 use super::{Stage, record::PemFiles};
@@ -66,7 +66,7 @@ pub fn repair_agent_trust(directory: &Path, bundle: &str) -> Result<()> {
     if !path.exists() || read_text(&path)?.contains(keys::first_certificate(bundle)) {
         return Ok(());
     }
-    write_atomically(&path, bundle.as_bytes(), keys::mode("ca.crt"))
+    write_atomically(&path, bundle.as_bytes(), keys::file_mode("ca.crt"))
 }
 
 /// The changes to the bundles that `public` names. In a CA's bundle, the first certificate is the
@@ -152,7 +152,7 @@ pub(super) fn plan_backup_secret(
 /// Applies `changes`. After an interruption, either none were applied or [`recover`] applies the
 /// rest.
 pub(super) fn install(directory: &Path, changes: &FileChanges) -> Result<()> {
-    write_atomically(&directory.join(JOURNAL), &serde_json::to_vec(changes)?, SECRET)?;
+    write_atomically(&directory.join(JOURNAL), &serde_json::to_vec(changes)?, SECRET_FILE_MODE)?;
     recover(directory)
 }
 
@@ -166,9 +166,11 @@ pub fn recover(directory: &Path) -> Result<()> {
         .with_context(|| format!("{} is damaged", journal.display()))?;
     for (name, contents) in changes {
         match contents {
-            Some(contents) => {
-                write_atomically(&directory.join(&name), contents.as_bytes(), keys::mode(&name))?
-            }
+            Some(contents) => write_atomically(
+                &directory.join(&name),
+                contents.as_bytes(),
+                keys::file_mode(&name),
+            )?,
             None => remove_if_exists(&directory.join(&name))?,
         }
     }

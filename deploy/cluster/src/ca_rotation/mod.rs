@@ -94,6 +94,5 @@ pub struct CaRotation {
     pub waiting_for: Vec<String>,
     /// The operator-supplied keys, which are not replaced, as `FLAG of SERVER`.
     #[serde(rename = "kept")]
-    #[deprecated(note = "kept=>operator_keys")]
-    pub kept: Vec<String>,
+    pub operator_keys: Vec<String>,
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use jiff::Timestamp;
-use kontiki_pki::Authority;
+use kontiki_pki::CertificateAuthority;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -41,8 +41,7 @@ pub struct MachineReport {
     pub public_key: String,
     /// The flags with which the operator gave a server keys of their own.
     #[serde(rename = "kept")]
-    #[deprecated(note = "kept=>operator_keys")]
-    pub kept: Vec<String>,
+    pub operator_keys: Vec<String>,
 }
 
 impl Record {
@@ -81,7 +80,7 @@ impl Record {
         self.public.insert(keys::SERVICE_ACCOUNT_PUBLIC.to_owned(), public_key);
         for (name, common_name) in keys::CA_NAMES {
             // Some TLS libraries try only the first CA of a bundle that has the issuer's name.
-            let ca = Authority::generate(&format!("{common_name}-{}", self.id))?;
+            let ca = CertificateAuthority::generate(&format!("{common_name}-{}", self.id))?;
             self.public.insert(format!("{name}.crt"), ca.certificate().to_owned());
             private.insert(format!("{name}.key"), ca.key().to_owned());
         }

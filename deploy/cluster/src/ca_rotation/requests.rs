@@ -13,7 +13,7 @@ use crate::{
     encryption, machine,
     protocol::RotationStep,
     routes::{forbidden, unavailable},
-    server::Running,
+    server::ServerContext,
 };
 
 fn conflict(reason: impl std::fmt::Display) -> Status {
@@ -21,12 +21,12 @@ fn conflict(reason: impl std::fmt::Display) -> Status {
 }
 
 /// Fails during a rotation, because a machine that joined then would miss the earlier stages.
-pub async fn check_can_join(context: &Running) -> Result<(), Status> {
+pub async fn check_can_join(context: &ServerContext) -> Result<(), Status> {
     let stored = storage::read(&context.store).await.map_err(unavailable)?;
     if stored.active().is_some() { Err(conflict(IN_PROGRESS)) } else { Ok(()) }
 }
 
-pub async fn status(context: &Running) -> Result<CaRotation, Status> {
+pub async fn status(context: &ServerContext) -> Result<CaRotation, Status> {
     let record = storage::read(&context.store).await.map_err(unavailable)?.record;
     let record = record.ok_or_else(|| {
         conflict("no rotation of the CAs has begun; run `kontiki cert rotate-ca`")
@@ -45,7 +45,7 @@ pub async fn status(context: &Running) -> Result<CaRotation, Status> {
             machine
                 .report
                 .iter()
-                .flat_map(|report| &report.kept)
+                .flat_map(|report| &report.operator_keys)
                 .map(|flag| format!("{flag} of {}", machine.name)),
         );
     }
@@ -55,12 +55,12 @@ pub async fn status(context: &Running) -> Result<CaRotation, Status> {
         stage: record.stage,
         switched: record.switched,
         waiting_for,
-        kept: operator_keys,
+        operator_keys,
     })
 }
 
 /// Starts a rotation unless one is in progress.
-pub async fn start(context: &Running) -> Result<CaRotation, Status> {
+pub async fn start(context: &ServerContext) -> Result<CaRotation, Status> {
     let stored = storage::read(&context.store).await.map_err(unavailable)?;
     if stored.active().is_none() {
         record::check_upgraded(&list_participants(context, true).await.map_err(unavailable)?)
@@ -68,9 +68,14 @@ pub async fn start(context: &Running) -> Result<CaRotation, Status> {
         let keys = encryption::storage::read(&context.store).await.map_err(unavailable)?;
         if keys.record.as_ref().is_none_or(|record| record.step == RotationStep::Done) {
             let record = Record::new(context.server.state.get().epoch);
-            storage::begin(&context.store, stored.mod_revision, keys.mod_revision, &record)
-                .await
-                .map_err(unavailable)?;
+            storage::start_rotation(
+                &context.store,
+                stored.mod_revision,
+                keys.mod_revision,
+                &record,
+            )
+            .await
+            .map_err(unavailable)?;
         }
         if storage::read(&context.store).await.map_err(unavailable)?.active().is_none() {
             return Err(conflict(
@@ -83,7 +88,7 @@ pub async fn start(context: &Running) -> Result<CaRotation, Status> {
 }
 
 /// Allows the rotation `id` to drop the old CAs. Repeating the request has no effect.
-pub async fn confirm(context: &Running, id: &str) -> Result<CaRotation, Status> {
+pub async fn confirm(context: &ServerContext, id: &str) -> Result<CaRotation, Status> {
     let stored = storage::read(&context.store).await.map_err(unavailable)?;
     let record = stored
         .record
@@ -112,14 +117,14 @@ pub fn node_name<'a>(user: &'a str, groups: &[String]) -> Result<&'a str, Status
 /// Records that the agent `name` has completed the step `completed_step`, and returns its next one,
 /// if any.
 pub async fn acknowledge(
-    context: &Running,
+    context: &ServerContext,
     name: &str,
     completed_step: &str,
 ) -> Result<Option<Assignment>, Status> {
     let store = &context.store;
     let key = storage::agent_key(name);
     let stored = storage::read(store).await.map_err(unavailable)?;
-    let stored_report = storage::report(store, &key).await.map_err(unavailable)?;
+    let stored_report = storage::read_report(store, &key).await.map_err(unavailable)?;
     let record = stored.active().filter(|record| record.stage.needs_agents());
     let mut report: MachineReport = stored_report.clone().unwrap_or_default();
     if record.is_some_and(|record| record.step() == completed_step) {

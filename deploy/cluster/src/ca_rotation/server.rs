@@ -29,7 +29,7 @@ use crate::{
     protocol::{Role, RotationStep},
     records::{self, NodeRecord, TokenRecord},
     routes,
-    server::{Enrolled, Running},
+    server::{EnrolledServer, ServerContext},
 };
 
 const TASK: &str = "sync the CAs";
@@ -46,14 +46,14 @@ const REGISTRATION_GRACE_PERIOD: SignedDuration = SignedDuration::from_mins(2);
 const OPERATOR_ENCRYPTION_CONFIG: &str = "the encryption configuration";
 
 /// Never returns.
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let mut mod_revision = 0;
     let mut stage_started_at = Instant::now();
     loop {
         let (stored, waiting_for) = match Box::pin(sync(&context)).await {
             Ok(synced) => synced,
             Err(error) => {
-                context.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
+                context.report_problems(TASK, vec![format!("cannot {TASK}: {error:#}")]);
                 sleep_with_jitter(INTERVAL).await;
                 continue;
             }
@@ -75,13 +75,13 @@ pub async fn run(context: Arc<Running>) {
                 "the rotation of the CAs waits for {names}; start or remove a machine that is down"
             ));
         }
-        context.report(TASK, problems);
+        context.report_problems(TASK, problems);
         let (prefix, interval) = if stage.is_some() {
             (storage::PREFIX, INTERVAL)
         } else {
             (storage::RECORD, IDLE_INTERVAL)
         };
-        let changed = encryption::storage::changed(&context.store, prefix, stored.revision);
+        let changed = encryption::storage::wait_for_change(&context.store, prefix, stored.revision);
         if tokio::time::timeout(interval, changed).await.is_ok() {
             sleep_with_jitter(DEBOUNCE).await;
         }
@@ -89,7 +89,7 @@ pub async fn run(context: Arc<Running>) {
 }
 
 /// Returns what was read and, on the leader, the machines that have not completed the stage.
-async fn sync(context: &Running) -> Result<(RotationState, Vec<String>)> {
+async fn sync(context: &ServerContext) -> Result<(RotationState, Vec<String>)> {
     let store = &context.store;
     let directory = context.server.options.directory();
     let stored = storage::read(store).await?;
@@ -110,10 +110,13 @@ async fn sync(context: &Running) -> Result<(RotationState, Vec<String>)> {
     }
 
     let report_key = storage::server_key(store.member_id());
-    let stored_report = storage::report(store, &report_key).await?;
+    let stored_report = storage::read_report(store, &report_key).await?;
     let step = stored_report.as_ref().map(|report| report.step.clone()).unwrap_or_default();
-    let mut report =
-        MachineReport { step, public_key: public_key.unwrap_or_default(), kept: kept(context) };
+    let mut report = MachineReport {
+        step,
+        public_key: public_key.unwrap_or_default(),
+        operator_keys: operator_keys(context),
+    };
     if let Some(record) = stored
         .active()
         .filter(|record| record.stage.needs_servers() && record.step() != report.step)
@@ -141,8 +144,7 @@ async fn sync(context: &Running) -> Result<(RotationState, Vec<String>)> {
 }
 
 /// See [`MachineReport::operator_keys`].
-#[deprecated(note = "kept=>operator_keys")]
-fn kept(context: &Running) -> Vec<String> {
+fn operator_keys(context: &ServerContext) -> Vec<String> {
     let options = &context.server.options;
     let generated_key = options.pki().join(keys::SERVICE_ACCOUNT_KEY);
     let candidates = [
@@ -160,7 +162,7 @@ fn kept(context: &Running) -> Vec<String> {
         .collect()
 }
 
-fn install(server: &Enrolled, record: &Record, private: &PemFiles) -> Result<()> {
+fn install(server: &EnrolledServer, record: &Record, private: &PemFiles) -> Result<()> {
     let _guard = server.lock_keys()?;
     let directory = server.options.directory();
     let mut changes = files::plan_server(&directory, record.stage, &record.public, private)?;
@@ -176,7 +178,7 @@ fn install(server: &Enrolled, record: &Record, private: &PemFiles) -> Result<()>
 
 /// The members, learners included, and with `with_agents` the agents that joined with a token.
 pub(super) async fn list_participants(
-    context: &Running,
+    context: &ServerContext,
     with_agents: bool,
 ) -> Result<Vec<Participant>> {
     let mut reports = storage::read_reports(&context.store).await?;
@@ -205,7 +207,11 @@ pub(super) async fn list_participants(
 }
 
 /// Stores the next stage if this one is complete. Returns the machines that have not completed it.
-async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Result<Vec<String>> {
+async fn advance(
+    context: &ServerContext,
+    mod_revision: i64,
+    record: &Record,
+) -> Result<Vec<String>> {
     let machines = list_participants(context, record.stage.needs_agents()).await?;
     let waiting_for = record::pending_machines(record, &machines);
     if !waiting_for.is_empty()
@@ -235,12 +241,10 @@ async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Resul
 
 /// Rotates the encryption key, unless the operator manages it. Returns whether nothing remains to
 /// be done.
-async fn rekey(context: &Running, servers: &[Participant]) -> Result<bool> {
-    if servers
-        .iter()
-        .filter_map(|server| server.report.as_ref())
-        .any(|report| report.kept.iter().any(|supplied| supplied == OPERATOR_ENCRYPTION_CONFIG))
-    {
+async fn rekey(context: &ServerContext, servers: &[Participant]) -> Result<bool> {
+    if servers.iter().filter_map(|server| server.report.as_ref()).any(|report| {
+        report.operator_keys.iter().any(|supplied| supplied == OPERATOR_ENCRYPTION_CONFIG)
+    }) {
         return Ok(true);
     }
     // `storage::start_rotation` deleted the previous record, so any record is sealed with the new

@@ -51,8 +51,7 @@ pub(super) async fn read(store: &dyn Kv) -> Result<RotationState> {
 
 /// The current stage, which is [`Stage::Done`] without a rotation, and a comparison that succeeds
 /// until it changes.
-#[deprecated(note = "stage=>read_stage")]
-pub async fn stage(store: &dyn Kv) -> Result<(Stage, pb::Compare)> {
+pub async fn read_stage(store: &dyn Kv) -> Result<(Stage, pb::Compare)> {
     let stored = read(store).await?;
     Ok((
         stored.record.map_or(Stage::Done, |record| record.stage),
@@ -68,8 +67,7 @@ pub(super) fn agent_key(name: &str) -> String {
     format!("{REPORTS}agents/{name}")
 }
 
-#[deprecated(note = "report=>read_report")]
-pub(super) async fn report(store: &dyn Kv, key: &str) -> Result<Option<MachineReport>> {
+pub(super) async fn read_report(store: &dyn Kv, key: &str) -> Result<Option<MachineReport>> {
     let response =
         store.range(pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }).await?;
     Ok(response.kvs.first().and_then(|kv| serde_json::from_slice(&kv.value).ok()))
@@ -125,8 +123,7 @@ pub(super) async fn replace(store: &dyn Kv, mod_revision: i64, record: &Record) 
 
 /// Like [`replace`], and deletes the record of the last rotation of the encryption key, which only
 /// the old `ca.key` opens.
-#[deprecated(note = "begin=>start_rotation")]
-pub(super) async fn begin(
+pub(super) async fn start_rotation(
     store: &dyn Kv,
     mod_revision: i64,
     encryption_mod_revision: i64,

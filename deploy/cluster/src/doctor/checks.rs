@@ -2,7 +2,7 @@
 
 use std::{io, time::Duration};
 
-use kontiki_node::preflight::{self, Missing};
+use kontiki_node::preflight::{self, MissingRequirement};
 
 use super::{Finding, Options, observe::Facts, ports};
 
@@ -13,9 +13,8 @@ const ON_DEMAND_MODULES: [&str; 3] = ["nft_ct", "nft_nat", "nft_masq"];
 /// fsync on a quorum of servers.
 const FSYNC_LATENCY_MAX: Duration = Duration::from_millis(10);
 
-#[deprecated(note = "all=>run_checks")]
-pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
-    let mut findings = vec![kernel(&facts.kernel_release)];
+pub(super) fn run_checks(options: &Options, facts: &Facts) -> Vec<Finding> {
+    let mut findings = vec![check_kernel(&facts.kernel_release)];
     let mut add = |check: &'static str, passed: &str, problems: Vec<Finding>| {
         findings.extend(if problems.is_empty() {
             vec![Finding::ok(check, passed)]
@@ -23,24 +22,28 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
             problems
         });
     };
-    add("privileges", "sufficient", failures("privileges", &facts.missing_capabilities));
+    add("privileges", "sufficient", to_failures("privileges", &facts.missing_capabilities));
     add(
         "file system",
         "can hold containers",
-        failures("file system", facts.missing_file_system.as_slice()),
+        to_failures("file system", facts.missing_file_system.as_slice()),
     );
     let modules = preflight::MODULES
         .into_iter()
         .chain(ON_DEMAND_MODULES)
         .chain(options.tunnel().map(|(_, module)| module));
-    add("modules", "all are available", modules.filter_map(|name| module(name, facts)).collect());
-    let mut programs = failures("programs", &facts.missing_programs);
-    programs.extend(outdated_nft(&facts.nft_version));
+    add(
+        "modules",
+        "all are available",
+        modules.filter_map(|name| check_module(name, facts)).collect(),
+    );
+    let mut programs = to_failures("programs", &facts.missing_programs);
+    programs.extend(check_nft_version(&facts.nft_version));
     add("programs", "nft and ip are installed", programs);
     add(
         "cgroups",
         "the cpu, memory and pids controllers are available",
-        failures("cgroups", &facts.missing_cgroups),
+        to_failures("cgroups", &facts.missing_cgroups),
     );
     let conflicts =
         facts.used_ports.iter().filter_map(|(port, owner)| ports::check(port, owner)).collect();
@@ -55,16 +58,18 @@ pub(super) fn all(options: &Options, facts: &Facts) -> Vec<Finding> {
         }
         None => add("firewalld", "not running", Vec::new()),
     }
-    findings.extend([selinux(facts.is_selinux_enforcing), clock(facts.is_clock_synchronized)]);
-    findings.extend(facts.fsync_latency.as_ref().map(|latency| fsync(options, latency)));
+    findings.extend([
+        check_selinux(facts.is_selinux_enforcing),
+        check_clock(facts.is_clock_synchronized),
+    ]);
+    findings.extend(facts.fsync_latency.as_ref().map(|latency| check_fsync(options, latency)));
     findings
 }
 
-#[deprecated(note = "failures=>to_failures")]
-fn failures(check: &'static str, missing: &[Missing]) -> Vec<Finding> {
+fn to_failures(check: &'static str, missing: &[MissingRequirement]) -> Vec<Finding> {
     missing
         .iter()
-        .map(|Missing { what: description, remedy }| {
+        .map(|MissingRequirement { description, remedy }| {
             Finding::failure(check, format!("{description} is missing"), remedy)
         })
         .collect()
@@ -78,8 +83,7 @@ fn is_older(version: &str, minimum: &[u32]) -> bool {
     !numbers.is_empty() && numbers.as_slice() < minimum
 }
 
-#[deprecated(note = "kernel=>check_kernel")]
-fn kernel(release: &str) -> Finding {
+fn check_kernel(release: &str) -> Finding {
     if is_older(release, &[5, 14]) {
         // Not a failure, because distributions backport features.
         Finding::warning(
@@ -92,8 +96,7 @@ fn kernel(release: &str) -> Finding {
     }
 }
 
-#[deprecated(note = "outdated_nft=>check_nft_version")]
-fn outdated_nft(version: &str) -> Option<Finding> {
+fn check_nft_version(version: &str) -> Option<Finding> {
     is_older(version, &[1, 0, 2]).then(|| {
         Finding::failure(
             "programs",
@@ -103,8 +106,7 @@ fn outdated_nft(version: &str) -> Option<Finding> {
     })
 }
 
-#[deprecated(note = "module=>check_module")]
-fn module(name: &str, facts: &Facts) -> Option<Finding> {
+fn check_module(name: &str, facts: &Facts) -> Option<Finding> {
     let option = format!("CONFIG_{}", name.replace("overlay", "overlay_fs").to_uppercase());
     let is_configured = |value: char| facts.kernel_config.contains(&format!("{option}={value}"));
     let is_loaded = facts.loaded_modules.iter().any(|loaded| loaded == name);
@@ -126,8 +128,7 @@ fn module(name: &str, facts: &Facts) -> Option<Finding> {
     Some(Finding::failure("modules", format!("the kernel module {name} is missing"), remedy))
 }
 
-#[deprecated(note = "selinux=>check_selinux")]
-fn selinux(is_enforcing: bool) -> Finding {
+fn check_selinux(is_enforcing: bool) -> Finding {
     if is_enforcing {
         let remedy = "if `ausearch -m avc` shows denials, run `setenforce 0` and set \
                       SELINUX=permissive in /etc/selinux/config";
@@ -141,8 +142,7 @@ fn selinux(is_enforcing: bool) -> Finding {
     }
 }
 
-#[deprecated(note = "clock=>check_clock")]
-fn clock(is_synchronized: bool) -> Finding {
+fn check_clock(is_synchronized: bool) -> Finding {
     if is_synchronized {
         Finding::ok("clock", "synchronized")
     } else {
@@ -152,8 +152,7 @@ fn clock(is_synchronized: bool) -> Finding {
     }
 }
 
-#[deprecated(note = "fsync=>check_fsync")]
-fn fsync(options: &Options, latency: &io::Result<Duration>) -> Finding {
+fn check_fsync(options: &Options, latency: &io::Result<Duration>) -> Finding {
     let directory = options.data_dir.display();
     match latency {
         Ok(latency) if *latency <= FSYNC_LATENCY_MAX => {

@@ -5,7 +5,7 @@
 
 use super::{
     Finding, Options,
-    observe::output,
+    observe::command_output,
     ports::{self, Port},
 };
 
@@ -20,28 +20,29 @@ pub(super) struct Firewalld {
 }
 
 pub(super) async fn observe() -> Option<Firewalld> {
-    output("firewall-cmd", &["--state"]).await?;
+    command_output("firewall-cmd", &["--state"]).await?;
     let zone = match default_route_zone().await {
         Some(zone) => zone,
-        None => output("firewall-cmd", &["--get-default-zone"]).await.unwrap_or_default(),
+        None => command_output("firewall-cmd", &["--get-default-zone"]).await.unwrap_or_default(),
     };
-    let settings = output("firewall-cmd", &[&format!("--zone={zone}"), "--list-all"])
+    let settings = command_output("firewall-cmd", &[&format!("--zone={zone}"), "--list-all"])
         .await
         .unwrap_or_default();
-    let trusted_sources =
-        output("firewall-cmd", &["--zone=trusted", "--list-sources"]).await.unwrap_or_default();
+    let trusted_sources = command_output("firewall-cmd", &["--zone=trusted", "--list-sources"])
+        .await
+        .unwrap_or_default();
     Some(Firewalld { zone, settings, trusted_sources })
 }
 
 async fn default_route_zone() -> Option<String> {
-    let route = output("ip", &["route", "show", "default"]).await?;
+    let route = command_output("ip", &["route", "show", "default"]).await?;
     let interface = route.split_once(" dev ")?.1.split_whitespace().next()?;
-    output("firewall-cmd", &[&format!("--get-zone-of-interface={interface}")]).await
+    command_output("firewall-cmd", &[&format!("--get-zone-of-interface={interface}")]).await
 }
 
 impl Firewalld {
     pub(super) fn check(&self, options: &Options) -> Vec<Finding> {
-        let closed = ports::required(options)
+        let closed = ports::required_ports(options)
             .into_iter()
             .filter(|port| port.is_remote && !self.is_open(port));
         let closed: Vec<String> =

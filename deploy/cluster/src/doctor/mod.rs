@@ -87,5 +87,5 @@ pub async fn run(options: &Options) -> Result<Vec<Finding>> {
         nix::unistd::geteuid().is_root(),
         "the checks need root, to inspect ports and the firewall: run this command with sudo"
     );
-    Ok(checks::all(options, &observe::facts(options).await))
+    Ok(checks::run_checks(options, &observe::collect_facts(options).await))
 }

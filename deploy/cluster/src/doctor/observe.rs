@@ -11,7 +11,7 @@ use std::{
 
 use flate2::read::GzDecoder;
 use kontiki_host::environment;
-use kontiki_node::preflight::{self, Missing};
+use kontiki_node::preflight::{self, MissingRequirement};
 use nix::libc;
 
 use super::{
@@ -38,10 +38,10 @@ pub(super) struct Facts {
     pub module_index: String,
     /// `/proc/config.gz`, decompressed.
     pub kernel_config: String,
-    pub missing_capabilities: Vec<Missing>,
-    pub missing_file_system: Option<Missing>,
-    pub missing_programs: Vec<Missing>,
-    pub missing_cgroups: Vec<Missing>,
+    pub missing_capabilities: Vec<MissingRequirement>,
+    pub missing_file_system: Option<MissingRequirement>,
+    pub missing_programs: Vec<MissingRequirement>,
+    pub missing_cgroups: Vec<MissingRequirement>,
     /// The output of `nft --version`.
     pub nft_version: String,
     pub used_ports: Vec<(Port, Owner)>,
@@ -53,13 +53,12 @@ pub(super) struct Facts {
     pub fsync_latency: Option<io::Result<Duration>>,
 }
 
-#[deprecated(note = "facts=>collect_facts")]
-pub(super) async fn facts(options: &Options) -> Facts {
-    let kernel_release = read("/proc/sys/kernel/osrelease").trim().to_owned();
+pub(super) async fn collect_facts(options: &Options) -> Facts {
+    let kernel_release = read_or_empty("/proc/sys/kernel/osrelease").trim().to_owned();
     Facts {
-        loaded_modules: list("/sys/module"),
+        loaded_modules: list_directory("/sys/module"),
         module_index: ["builtin", "dep"]
-            .map(|kind| read(&format!("/lib/modules/{kernel_release}/modules.{kind}")))
+            .map(|kind| read_or_empty(&format!("/lib/modules/{kernel_release}/modules.{kind}")))
             .concat(),
         kernel_config: File::open("/proc/config.gz")
             .map(GzDecoder::new)
@@ -70,31 +69,28 @@ pub(super) async fn facts(options: &Options) -> Facts {
         missing_file_system: preflight::missing_file_system(&options.data_dir),
         missing_programs: preflight::missing_programs(),
         missing_cgroups: preflight::missing_cgroups(),
-        nft_version: output("nft", &["--version"]).await.unwrap_or_default(),
+        nft_version: command_output("nft", &["--version"]).await.unwrap_or_default(),
         used_ports: ports::observe(options).await,
         firewalld: firewalld::observe().await,
-        is_selinux_enforcing: read("/sys/fs/selinux/enforce").trim() == "1",
+        is_selinux_enforcing: read_or_empty("/sys/fs/selinux/enforce").trim() == "1",
         is_clock_synchronized: is_clock_synchronized(),
         fsync_latency: options.is_server.then(|| fsync_latency(&options.data_dir)),
     }
 }
 
 /// A file's text; empty on any error.
-#[deprecated(note = "read=>read_or_empty")]
-pub(super) fn read(path: &str) -> String {
+pub(super) fn read_or_empty(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
 /// The names in a directory; empty on any error.
-#[deprecated(note = "list=>list_directory")]
-pub(super) fn list(directory: &str) -> Vec<String> {
+pub(super) fn list_directory(directory: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
     entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect()
 }
 
 /// The trimmed standard output of a program that succeeds in time.
-#[deprecated(note = "output=>command_output")]
-pub(super) async fn output(program: &str, arguments: &[&str]) -> Option<String> {
+pub(super) async fn command_output(program: &str, arguments: &[&str]) -> Option<String> {
     let mut command = environment::async_command(program);
     command
         .args(arguments)

@@ -9,7 +9,7 @@ use kontiki_node::{
 
 use super::{
     Finding, Options,
-    observe::{list, output, read},
+    observe::{command_output, list_directory, read_or_empty},
 };
 
 pub(super) struct Port {
@@ -32,8 +32,7 @@ pub(super) enum Owner {
     Unknown,
 }
 
-#[deprecated(note = "required=>required_ports")]
-pub(super) fn required(options: &Options) -> Vec<Port> {
+pub(super) fn required_ports(options: &Options) -> Vec<Port> {
     let tcp = |number, purpose| Port { number, protocol: "tcp", purpose, is_remote: true };
     let udp = |number, purpose| Port { protocol: "udp", ..tcp(number, purpose) };
     let local = |number, purpose| Port { is_remote: false, ..tcp(number, purpose) };
@@ -53,9 +52,10 @@ pub(super) fn required(options: &Options) -> Vec<Port> {
 /// The required ports that are in use.
 pub(super) async fn observe(options: &Options) -> Vec<(Port, Owner)> {
     let mut used = Vec::new();
-    for port in required(options) {
-        let table =
-            ["", "6"].map(|family| read(&format!("/proc/net/{}{family}", port.protocol))).concat();
+    for port in required_ports(options) {
+        let table = ["", "6"]
+            .map(|family| read_or_empty(&format!("/proc/net/{}{family}", port.protocol)))
+            .concat();
         let Some(inode) = listener_inode(&table, port.number) else { continue };
         let owner = match owning_process(inode) {
             Some(owner) => owner,
@@ -79,12 +79,13 @@ fn listener_inode(table: &str, port: u16) -> Option<u64> {
 
 fn owning_process(inode: u64) -> Option<Owner> {
     let socket = PathBuf::from(format!("socket:[{inode}]"));
-    let pid = list("/proc").iter().filter_map(|name| name.parse::<u32>().ok()).find(|pid| {
-        let directory = format!("/proc/{pid}/fd");
-        list(&directory).iter().any(|fd| {
-            fs::read_link(format!("{directory}/{fd}")).is_ok_and(|target| target == socket)
-        })
-    })?;
+    let pid =
+        list_directory("/proc").iter().filter_map(|name| name.parse::<u32>().ok()).find(|pid| {
+            let directory = format!("/proc/{pid}/fd");
+            list_directory(&directory).iter().any(|fd| {
+                fs::read_link(format!("{directory}/{fd}")).is_ok_and(|target| target == socket)
+            })
+        })?;
     let program = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
     let name = program.file_name()?.to_string_lossy().into_owned();
     // After an upgrade, the name is "kontiki (deleted)".
@@ -96,7 +97,7 @@ fn owning_process(inode: u64) -> Option<Owner> {
 /// Determines the owner of a tunnel's port from the link names, because the socket belongs to the
 /// kernel and outlives the agent that created the link.
 async fn tunnel_owner(link_type: &str) -> Owner {
-    let links = output("ip", &["-brief", "link", "show", "up", "type", link_type])
+    let links = command_output("ip", &["-brief", "link", "show", "up", "type", link_type])
         .await
         .unwrap_or_default();
     if links.lines().any(|line| line.starts_with("kontiki")) {

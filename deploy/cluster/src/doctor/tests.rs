@@ -42,7 +42,7 @@ fn problems(facts: &Facts) -> Vec<Finding> {
         pod_cidrs: vec!["10.244.0.0/16".into()],
         data_dir: "/data".into(),
     };
-    checks::all(&options, facts)
+    checks::run_checks(&options, facts)
         .into_iter()
         .filter(|finding| finding.severity != Severity::Ok)
         .collect()

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -75,7 +75,11 @@ pub fn read(path: &Path) -> Result<Vec<Key>> {
 
 /// Replaces the file atomically and durably.
 pub fn write(path: &Path, keys: &[Key]) -> Result<()> {
-    write_atomically(path, serde_norway::to_string(&configuration(keys))?.as_bytes(), SECRET)
+    write_atomically(
+        path,
+        serde_norway::to_string(&configuration(keys))?.as_bytes(),
+        SECRET_FILE_MODE,
+    )
 }
 
 /// Returns the cluster's keys followed by any other local keys that no rotation has retired,

@@ -29,7 +29,7 @@ use crate::{
     ca_rotation::{self, Stage},
     keys,
     protocol::{KeyRotation, RotationStep},
-    server::{Enrolled, Running},
+    server::{EnrolledServer, ServerContext},
 };
 
 const TASK: &str = "sync the encryption keys";
@@ -39,28 +39,31 @@ const INTERVAL: Duration = Duration::from_secs(2);
 /// has.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[deprecated(note = "file=>config_path")]
-fn file(server: &Enrolled) -> PathBuf {
+fn config_path(server: &EnrolledServer) -> PathBuf {
     server.options.pki().join(keys::ENCRYPTION)
 }
 
 /// Whether the API server uses the cluster-managed `encryption.yaml`, with automatic reload
 /// enabled.
-pub(super) fn is_managed(server: &Enrolled, configuration: Option<&EncryptionConfigFile>) -> bool {
-    configuration.is_some_and(|config| config.automatic_reload && config.path == file(server))
+pub(super) fn is_managed(
+    server: &EnrolledServer,
+    configuration: Option<&EncryptionConfigFile>,
+) -> bool {
+    configuration
+        .is_some_and(|config| config.automatic_reload && config.path == config_path(server))
 }
 
 /// False if the operator has replaced or edited the encryption configuration.
-pub(super) fn can_rotate(context: &Running) -> bool {
-    context.manages_encryption && keyring::read(&file(&context.server)).is_ok()
+pub(super) fn can_rotate(context: &ServerContext) -> bool {
+    context.manages_encryption && keyring::read(&config_path(&context.server)).is_ok()
 }
 
-fn sealing_key(server: &Enrolled) -> Result<String> {
+fn sealing_key(server: &EnrolledServer) -> Result<String> {
     Ok(record::sealing_key(&read_text(&server.options.pki().join("ca.key"))?))
 }
 
-fn write_file(server: &Enrolled, record: &Record) -> Result<()> {
-    let path = file(server);
+fn write_file(server: &EnrolledServer, record: &Record) -> Result<()> {
+    let path = config_path(server);
     let keys = record.keys(&sealing_key(server)?)?;
     let local = keyring::read(&path)?;
     let merged = keyring::merge(&keys, &local, &record.retired);
@@ -70,7 +73,7 @@ fn write_file(server: &Enrolled, record: &Record) -> Result<()> {
 /// Updates `encryption.yaml` from the rotation record before the API starts. This is needed if a
 /// rotation took place between the server receiving its keys and becoming a voter. Errors are
 /// ignored, because [`run`] retries the update and reports them.
-pub(super) async fn catch_up(server: &Enrolled, store: &kontiki_store::Handle) {
+pub(super) async fn catch_up(server: &EnrolledServer, store: &kontiki_store::Handle) {
     if store.leadership().borrow().leader_id.is_some()
         && let Ok(Ok(RotationState { record: Some(record), .. })) =
             tokio::time::timeout(START_TIMEOUT, storage::read(store)).await
@@ -80,7 +83,7 @@ pub(super) async fn catch_up(server: &Enrolled, store: &kontiki_store::Handle) {
 }
 
 /// Runs this server's sync loop for key rotations. Never returns.
-pub(super) async fn run(context: Arc<Running>) {
+pub(super) async fn run(context: Arc<ServerContext>) {
     let mut is_stalled = false;
     loop {
         match sync(&context).await {
@@ -92,16 +95,16 @@ pub(super) async fn run(context: Arc<Running>) {
                         waiting_for.join(", ")
                     )
                 });
-                context.report(TASK, problem.into_iter().collect());
+                context.report_problems(TASK, problem.into_iter().collect());
                 is_stalled = tokio::time::timeout(
                     INTERVAL,
-                    storage::changed(&context.store, storage::PREFIX, revision),
+                    storage::wait_for_change(&context.store, storage::PREFIX, revision),
                 )
                 .await
                 .is_err();
             }
             Err(error) => {
-                context.report(TASK, vec![format!("cannot {TASK}: {error:#}")]);
+                context.report_problems(TASK, vec![format!("cannot {TASK}: {error:#}")]);
                 sleep_with_jitter(INTERVAL).await;
             }
         }
@@ -115,7 +118,7 @@ struct SyncResult {
     waiting_for: Vec<String>,
 }
 
-async fn sync(context: &Running) -> Result<SyncResult> {
+async fn sync(context: &ServerContext) -> Result<SyncResult> {
     let store = &context.store;
     let stored = storage::read(&context.store).await?;
     let Some(record) = &stored.record else {
@@ -154,7 +157,7 @@ async fn sync(context: &Running) -> Result<SyncResult> {
 /// The voters that have not acknowledged the current step. The member list is read after the
 /// record, so any server that is not yet a voter is promoted after this step was stored, and
 /// installs the step's keys before its API starts.
-fn pending_servers(context: &Running, stored: &RotationState) -> Vec<String> {
+fn pending_servers(context: &ServerContext, stored: &RotationState) -> Vec<String> {
     let is_needed =
         stored.record.as_ref().is_some_and(|record| record.step.needs_acknowledgements());
     let mut members = context.store.members();
@@ -166,9 +169,9 @@ fn pending_servers(context: &Running, stored: &RotationState) -> Vec<String> {
     names
 }
 
-async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Result<()> {
+async fn advance(context: &ServerContext, mod_revision: i64, record: &Record) -> Result<()> {
     if record.step == RotationStep::Rewriting
-        && !rewrite::secrets(context, mod_revision, &record.key).await?
+        && !rewrite::reencrypt_secrets(context, mod_revision, &record.key).await?
     {
         return Ok(());
     }
@@ -185,18 +188,18 @@ async fn advance(context: &Running, mod_revision: i64, record: &Record) -> Resul
 
 /// Returns the local keys that a new rotation replaces. Fails if this server cannot decrypt the
 /// stored Secrets, because all servers will adopt these keys.
-fn keys_to_replace(context: &Running) -> Result<Vec<Key>> {
+fn keys_to_replace(context: &ServerContext) -> Result<Vec<Key>> {
     ensure!(
         context.manages_encryption,
         "the cluster has its own --encryption-provider-config; rotate the key by editing that \
          file on every server or, in a local cluster of an older release, by editing \
          pki/encryption.yaml and running `kontiki up`"
     );
-    let local = keyring::read(&file(&context.server))?;
+    let local = keyring::read(&config_path(&context.server))?;
     ensure!(
         !local.is_empty(),
         "{} is missing on {}",
-        file(&context.server).display(),
+        config_path(&context.server).display(),
         context.server.name()
     );
     match decryption_problem(context) {
@@ -207,10 +210,10 @@ fn keys_to_replace(context: &Running) -> Result<Vec<Key>> {
 
 /// Starts a rotation, unless one is in progress. The inner error means that the request is
 /// rejected. The outer error is transient and may be retried.
-pub(super) async fn start(context: &Running) -> Result<Result<KeyRotation>> {
+pub(super) async fn start(context: &ServerContext) -> Result<Result<KeyRotation>> {
     let stored = storage::read(&context.store).await?;
     // The servers have different sealing keys while a rotation of the CAs replaces `ca.key`.
-    let (stage, stage_unchanged) = ca_rotation::storage::stage(&context.store).await?;
+    let (stage, stage_unchanged) = ca_rotation::storage::read_stage(&context.store).await?;
     if stage < Stage::Rekeying {
         return Ok(Err(anyhow!(ca_rotation::IN_PROGRESS)));
     }
@@ -228,7 +231,7 @@ pub(super) async fn start(context: &Running) -> Result<Result<KeyRotation>> {
             Err(rejection) => return Ok(Err(rejection)),
         };
         let sealing_key = sealing_key(&context.server)?;
-        let record = Record::begin(
+        let record = Record::new(
             stored.record.as_ref(),
             &local,
             Key::generate(),
@@ -238,14 +241,15 @@ pub(super) async fn start(context: &Running) -> Result<Result<KeyRotation>> {
         // If two requests race, the second loses this compare-and-swap and returns the rotation
         // that the first started.
         is_new =
-            storage::begin(&context.store, stored.mod_revision, stage_unchanged, &record).await?;
+            storage::start_rotation(&context.store, stored.mod_revision, stage_unchanged, &record)
+                .await?;
     }
     let rotation = status(context).await?.context("the rotation's record has disappeared")?;
     Ok(Ok(KeyRotation { is_new, ..rotation }))
 }
 
 /// The latest rotation, if there was one.
-pub(super) async fn status(context: &Running) -> Result<Option<KeyRotation>> {
+pub(super) async fn status(context: &ServerContext) -> Result<Option<KeyRotation>> {
     let stored = storage::read(&context.store).await?;
     let waiting_for = pending_servers(context, &stored);
     let Some(Record { key, step, started, .. }) = stored.record else { return Ok(None) };
@@ -258,12 +262,12 @@ pub(super) async fn status(context: &Running) -> Result<Option<KeyRotation>> {
         is_new: false,
         waiting_for,
         progress: stored.progress,
-        obstacle: blocking_error,
+        blocking_error,
     }))
 }
 
 /// Describes the Secrets that this server cannot decrypt, with a remedy.
-pub(super) fn decryption_problem(context: &Running) -> Option<String> {
+pub(super) fn decryption_problem(context: &ServerContext) -> Option<String> {
     let unreadable = health::unreadable_secrets(context.api.server())?;
     let remedy = if unreadable.is_majority {
         "restore this server's encryption configuration from another server or a backup"

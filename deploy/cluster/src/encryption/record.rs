@@ -40,8 +40,7 @@ impl RotationStep {
 impl Record {
     /// Creates the record for the first step of a rotation to `new`. `previous` is the last
     /// finished rotation, and `local` holds this server's current keys.
-    #[deprecated(note = "begin=>new")]
-    pub fn begin(
+    pub fn new(
         previous: Option<&Self>,
         local: &[Key],
         new: Key,
@@ -115,7 +114,7 @@ mod tests {
         let new = Key::generate();
         let mut file = vec![old.clone()];
         let mut record =
-            Record::begin(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
+            Record::new(None, &file, new.clone(), &sealing_key, Timestamp::UNIX_EPOCH).unwrap();
         let mut fenced = Vec::new();
         while record.step != RotationStep::Done {
             let next_file =
@@ -139,7 +138,7 @@ mod tests {
     #[test]
     fn the_record_does_not_reveal_its_keys() {
         let new = Key::generate();
-        let record = Record::begin(
+        let record = Record::new(
             None,
             &[Key::generate()],
             new.clone(),

@@ -12,18 +12,21 @@ use kontiki_proto::etcdserverpb::{self as pb, request_op::Request};
 use kontiki_store::kv::Kv;
 
 use super::{keyring, storage};
-use crate::server::Running;
+use crate::server::ServerContext;
 
 /// Secrets per batch. The batch is small because a single Secret may be larger than a megabyte.
 const PAGE_SIZE: i64 = 32;
 
 /// Encrypts every Secret with the key `name`. Returns false if the record has changed since
 /// `mod_revision`, and fails if a Secret cannot be decrypted.
-#[deprecated(note = "secrets=>reencrypt_secrets")]
-pub async fn secrets(context: &Running, mod_revision: i64, name: &str) -> Result<bool> {
+pub async fn reencrypt_secrets(
+    context: &ServerContext,
+    mod_revision: i64,
+    name: &str,
+) -> Result<bool> {
     let store = &context.store;
     let encryption = &context.api.server().storage.encryption;
-    let resource = registry::of(&SECRETS).context("Secrets are not registered")?;
+    let resource = registry::find_by_key(&SECRETS).context("Secrets are not registered")?;
     let mut start = Bytes::from(resource.prefix.clone());
     let mut processed = 0;
     loop {
@@ -38,8 +41,8 @@ pub async fn secrets(context: &Running, mod_revision: i64, name: &str) -> Result
         for kv in page.kvs.iter().filter(|kv| keyring::key_name(&kv.value) != Some(name)) {
             let key = String::from_utf8_lossy(&kv.key);
             let sealed = encryption
-                .open(resource, &key, &kv.value)
-                .and_then(|opened| encryption.seal(resource, &key, opened.value));
+                .decrypt(resource, &key, &kv.value)
+                .and_then(|opened| encryption.encrypt(resource, &key, opened.value));
             let sealed =
                 sealed.map_err(anyhow::Error::msg).with_context(|| format!("re-encrypt {key}"))?;
             ensure!(
@@ -59,7 +62,9 @@ pub async fn secrets(context: &Running, mod_revision: i64, name: &str) -> Result
         start = [&last.key[..], b"\0"].concat().into();
         let total = processed + page.count.unsigned_abs();
         processed += page.kvs.len() as u64;
-        if !storage::commit(store, mod_revision, vec![storage::progress(processed, total)]).await? {
+        if !storage::commit(store, mod_revision, vec![storage::put_progress(processed, total)])
+            .await?
+        {
             return Ok(false);
         }
     }

@@ -65,8 +65,7 @@ pub async fn read(store: &dyn Kv) -> Result<RotationState> {
 
 /// Waits until any entry below `prefix` changes after `revision`. Never completes if the watch
 /// fails.
-#[deprecated(note = "changed=>wait_for_change")]
-pub async fn changed(store: &dyn Kv, prefix: &'static str, revision: i64) {
+pub async fn wait_for_change(store: &dyn Kv, prefix: &'static str, revision: i64) {
     let request = pb::WatchCreateRequest {
         key: prefix.into(),
         range_end: range_end(prefix),
@@ -87,15 +86,13 @@ pub async fn acknowledge(store: &dyn Kv, mod_revision: i64, member: u64) -> Resu
     commit(store, mod_revision, vec![put(format!("{STEP_PREFIX}{member}"), "")]).await.map(drop)
 }
 
-#[deprecated(note = "progress=>put_progress")]
-pub fn progress(processed: u64, total: u64) -> Request {
+pub fn put_progress(processed: u64, total: u64) -> Request {
     put(PROGRESS, serde_json::json!([processed, total]).to_string())
 }
 
 /// Stores a rotation's first step. Returns false if the record is not at `mod_revision` or
 /// `condition` fails.
-#[deprecated(note = "begin=>start_rotation")]
-pub async fn begin(
+pub async fn start_rotation(
     store: &dyn Kv,
     mod_revision: i64,
     condition: pb::Compare,

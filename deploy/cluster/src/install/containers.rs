@@ -54,8 +54,7 @@ impl Shutdown {
 
     /// Stops the containers while the service still serves their DNS queries. If its kubelet cannot
     /// be suspended, only reads its pods. [`terminate`] stops whatever remains, and reports errors.
-    #[deprecated(note = "begin=>start")]
-    pub async fn begin(&mut self, layout: &Layout) {
+    pub async fn start(&mut self, layout: &Layout) {
         let run_dir = layout.run_dir.clone();
         let suspend = move || {
             let mut session = Session::connect(&run_dir).ok()?;
@@ -67,7 +66,7 @@ impl Shutdown {
         };
         self.session = tokio::task::spawn_blocking(suspend).await.ok().flatten();
         if self.session.is_some() {
-            if let Ok(runtime) = runtime(layout).await {
+            if let Ok(runtime) = connect_runtime(layout).await {
                 drop(self.stop_containers(layout, &runtime).await);
             }
         } else if let Ok((client, node)) = crate::images::node_client(&layout.agent_dir()) {
@@ -99,7 +98,7 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
     let file = endpoint_file(&layout.run_dir);
     let context =
         || format!("remove the pods of the CRI runtime (to leave them, delete {})", file.display());
-    let runtime = runtime(layout).await.with_context(context)?;
+    let runtime = connect_runtime(layout).await.with_context(context)?;
     let stopped = shutdown.stop_containers(layout, &runtime).await;
     match (&runtime, stopped) {
         (Runtime::Cri(_), Err(error)) => return Err(error.context(context())),
@@ -115,32 +114,33 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
         .filter_map(|sandbox| pod_cgroup(&fs::read(sandbox.join("record.json")).ok()?))
         .collect();
     let directories: Vec<PathBuf> =
-        cgroups.iter().filter_map(|cgroup| hierarchies.folder("memory", cgroup)).collect();
+        cgroups.iter().filter_map(|cgroup| hierarchies.directory("memory", cgroup)).collect();
     signal_and_wait(Signal::SIGTERM, || {
-        directories.iter().flat_map(|directory| processes(directory)).collect()
+        directories.iter().flat_map(|directory| cgroup_processes(directory)).collect()
     })
     .await;
     ensure!(
-        signal_and_wait(Signal::SIGKILL, || shims(&sandboxes)).await,
+        signal_and_wait(Signal::SIGKILL, || find_shims(&sandboxes)).await,
         "the processes {:?} did not exit",
-        shims(&sandboxes)
+        find_shims(&sandboxes)
     );
     for cgroup in &cgroups {
         hierarchies.remove(cgroup).with_context(|| {
-            format!("remove the cgroup {}", hierarchies.absolute(cgroup).display())
+            format!("remove the cgroup {}", hierarchies.absolute_path(cgroup).display())
         })?;
     }
     // Remove the parent cgroups only if they are empty, because another kubelet may have pods in
     // them.
-    for (_, directory) in QOS_CGROUPS.iter().rev().flat_map(|cgroup| hierarchies.folders(cgroup)) {
+    for (_, directory) in
+        QOS_CGROUPS.iter().rev().flat_map(|cgroup| hierarchies.directories(cgroup))
+    {
         super::remove_if_empty(&directory);
     }
     Ok(())
 }
 
 /// The node's runtime: the CRI runtime that it has used since its boot, or else the embedded one.
-#[deprecated(note = "runtime=>connect_runtime")]
-async fn runtime(layout: &Layout) -> Result<Runtime> {
+async fn connect_runtime(layout: &Layout) -> Result<Runtime> {
     let Ok(endpoint) = fs::read_to_string(endpoint_file(&layout.run_dir)) else {
         return Ok(Runtime::embedded(&layout.run_dir));
     };
@@ -187,19 +187,17 @@ async fn signal_and_wait(signal: Signal, find: impl Fn() -> Vec<Pid>) -> bool {
 }
 
 /// The processes in a cgroup and its descendants.
-#[deprecated(note = "processes=>cgroup_processes")]
-fn processes(cgroup: &Path) -> Vec<Pid> {
+fn cgroup_processes(cgroup: &Path) -> Vec<Pid> {
     let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
     // A process outside this PID namespace is listed as 0, which `kill` interprets as the caller's
     // process group.
     let pids =
         text.lines().filter_map(|line| line.parse().ok()).filter(|pid| *pid > 1).map(Pid::from_raw);
     let children = list(cgroup).unwrap_or_default().into_iter().filter(|entry| entry.is_dir());
-    pids.chain(children.flat_map(|child| processes(&child))).collect()
+    pids.chain(children.flat_map(|child| cgroup_processes(&child))).collect()
 }
 
-#[deprecated(note = "shims=>find_shims")]
-fn shims(sandboxes: &[PathBuf]) -> Vec<Pid> {
+fn find_shims(sandboxes: &[PathBuf]) -> Vec<Pid> {
     let shim = |process: PathBuf| {
         let pid = super::file_name(&process).parse().ok()?;
         is_shim(&fs::read(process.join("cmdline")).ok()?, sandboxes).then(|| Pid::from_raw(pid))

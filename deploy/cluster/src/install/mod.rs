@@ -34,9 +34,9 @@ pub use kontiki_node::DATA_DIR;
 pub(crate) use self::mount_dependency::update_mount_dependency;
 pub use self::{
     config::{AGENT_DATA_DIR, LOG_DIR, RUN_DIR, Settings},
-    setup::{Installed, NewCluster, install},
+    setup::{InstalledService, NewCluster, install},
     shutdown::on_stop,
-    teardown::{Uninstalled, uninstall},
+    teardown::{UninstalledService, uninstall},
 };
 
 /// Receives a line of text for each step that may take time.

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::Result;
-use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, remove_if_exists, write_atomically};
 
 use super::{config::Layout, remove_if_empty, unit};
 use crate::protocol::Role;
@@ -63,7 +63,7 @@ pub fn update_mount_dependency(role: Role) {
     let is_service = std::fs::read_to_string("/proc/self/cgroup")
         .is_ok_and(|cgroups| is_in_unit(&cgroups, role));
     let update = || match Layout::read(role)? {
-        Some(layout) => write_atomically(&path(role), render(&layout).as_bytes(), PUBLIC),
+        Some(layout) => write_atomically(&path(role), render(&layout).as_bytes(), PUBLIC_FILE_MODE),
         None => Ok(()),
     };
     if is_service && let Err(error) = update() {

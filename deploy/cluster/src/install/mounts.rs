@@ -13,7 +13,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use super::{config::Layout, containers};
 
 fn mount_points() -> Result<Vec<PathBuf>> {
-    Ok(mount_table::read()?.into_iter().map(|mount| mount.point).collect())
+    Ok(mount_table::read()?.into_iter().map(|mount| mount.mount_point).collect())
 }
 
 /// The mount points at or below one of `roots` that are not below another such mount point.

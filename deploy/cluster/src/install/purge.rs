@@ -35,7 +35,7 @@ const STORE_ENTRIES: [&str; 6] =
 
 /// Deletes the service's files. Returns the data directories that are still not empty.
 pub(super) fn run(layout: &Layout) -> Result<Vec<PathBuf>> {
-    let links_dir = kontiki_kubelet::server::log_folder(&layout.log_dir).join("containers");
+    let links_dir = kontiki_kubelet::server::log_directory(&layout.log_dir).join("containers");
     let mut paths = Vec::new();
     let mut directories = Vec::new();
     if layout.is_node {

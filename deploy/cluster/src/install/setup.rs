@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use jiff::Timestamp;
-use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, remove_if_exists, write_atomically};
 use kontiki_node::{files, preflight};
 
 use super::{
@@ -19,14 +19,15 @@ use super::{
     service,
     unit::{self, Status},
 };
-use crate::{join_client::Join, operator::Cluster, protocol::Role, state::State, token::Token};
+use crate::{
+    join_client::JoinConfig, operator::Cluster, protocol::Role, state::State, token::Token,
+};
 
 const EXECUTABLE_MODE: u32 = 0o755;
 const TOKEN_TTL: Duration = Duration::from_hours(24);
 
 /// A service that is ready.
-#[deprecated(note = "Installed=>InstalledService")]
-pub struct Installed {
+pub struct InstalledService {
     /// The machine's name in the cluster.
     pub name: String,
     /// The admin kubeconfig, on a server.
@@ -73,9 +74,9 @@ impl FileChange {
 pub async fn install(
     role: Role,
     mut settings: Settings,
-    join: Option<Join>,
+    join: Option<JoinConfig>,
     progress: Progress,
-) -> Result<Installed> {
+) -> Result<InstalledService> {
     super::check_host()?;
     let layout = Layout::new(role, &settings);
     let previous_status = service::status(role).await?;
@@ -101,7 +102,7 @@ pub async fn install(
                 } else {
                     None
                 };
-                return Ok(Installed {
+                return Ok(InstalledService {
                     name,
                     kubeconfig: (role == Role::Server).then_some(layout.kubeconfig),
                     created,
@@ -156,7 +157,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<FileChange>> {
         .transpose()?;
     let mut config = FileChange::new(
         config::path(role),
-        SECRET,
+        SECRET_FILE_MODE,
         Some(config::render(role, settings)?.into_bytes()),
     )?;
     // After a failed first start, `kontiki uninstall --purge` needs the file to find the data
@@ -165,7 +166,7 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<FileChange>> {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     let variables = environment::render(settings, variables).map(String::into_bytes);
-    let mut environment = FileChange::new(environment::path(role), SECRET, variables)?;
+    let mut environment = FileChange::new(environment::path(role), SECRET_FILE_MODE, variables)?;
     // sudo drops most variables, so keep the existing file if none are set.
     environment.new = environment.new.or_else(|| environment.old.clone());
     let previous =
@@ -184,10 +185,10 @@ fn plan(role: Role, settings: &Settings) -> Result<Vec<FileChange>> {
         config,
         environment,
         FileChange::new(unit::PRIVATE_PROGRAM.into(), EXECUTABLE_MODE, binary_copy)?,
-        FileChange::new(unit::path(role), PUBLIC, (!is_packaged).then_some(text))?,
+        FileChange::new(unit::path(role), PUBLIC_FILE_MODE, (!is_packaged).then_some(text))?,
         FileChange::new(
             mount_dependency::path(role),
-            PUBLIC,
+            PUBLIC_FILE_MODE,
             Some(mount_dependency::render(&Layout::new(role, settings)).into()),
         )?,
     ])

@@ -31,15 +31,12 @@ use super::{
 use crate::{marker::Marker, operator, protocol::Role, state::State};
 
 /// A service that was removed.
-#[deprecated(note = "Uninstalled=>UninstalledService")]
-pub struct Uninstalled {
+pub struct UninstalledService {
     pub role: Role,
     /// The machine's name, if the cluster has other servers and therefore still lists this machine.
-    #[deprecated(note = "listed_as=>registered_name")]
-    pub listed_as: Option<String>,
+    pub registered_name: Option<String>,
     /// Files and directories that were not deleted.
-    #[deprecated(note = "kept=>retained_paths")]
-    pub kept: Vec<PathBuf>,
+    pub retained_paths: Vec<PathBuf>,
 }
 
 /// Removes each service that has a configuration file. With `purge`, also deletes its data and that
@@ -48,7 +45,7 @@ pub async fn uninstall(
     purge: bool,
     stop_timeout: Duration,
     progress: Progress,
-) -> Result<Vec<Uninstalled>> {
+) -> Result<Vec<UninstalledService>> {
     super::check_host()?;
     let layouts =
         [Role::Server, Role::Agent].into_iter().filter_map(|role| Layout::read(role).transpose());
@@ -57,7 +54,7 @@ pub async fn uninstall(
     for layout in &layouts {
         progress(&format!("Stopping {}...", unit::name(layout.role)));
         if layout.is_node && service::status(layout.role).await?.is_active {
-            Box::pin(shutdown.begin(layout)).await;
+            Box::pin(shutdown.start(layout)).await;
         }
         service::stop(layout.role).await?;
     }
@@ -73,7 +70,7 @@ async fn remove(
     purge: bool,
     shutdown: &Shutdown,
     progress: Progress,
-) -> Result<Uninstalled> {
+) -> Result<UninstalledService> {
     let _lock = lock(&layout.state_dir())?;
     // A corrupt state file must not prevent the removal. Without the state, routes to other nodes
     // remain until the next boot.
@@ -119,10 +116,10 @@ async fn remove(
     };
     let registered_name =
         state.filter(|state| !state.other_servers().is_empty()).map(|state| state.name);
-    Ok(Uninstalled {
+    Ok(UninstalledService {
         role: layout.role,
-        listed_as: registered_name,
-        kept: retained_paths.into_iter().filter(|path| path.exists()).collect(),
+        registered_name,
+        retained_paths: retained_paths.into_iter().filter(|path| path.exists()).collect(),
     })
 }
 

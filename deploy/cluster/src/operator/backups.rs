@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{Cluster, POLL_INTERVAL};
 use crate::{
-    backup::{Listing, Status, Stored, Ticket},
+    backup::{Listing, Status, StoredBackup, Ticket},
     machine, protocol,
 };
 
@@ -39,7 +39,7 @@ impl Cluster {
         &self,
         server_name: Option<&str>,
         on_progress: impl Fn(&str, Duration),
-    ) -> Result<(Stored, Status)> {
+    ) -> Result<(StoredBackup, Status)> {
         self.info().await?;
         server_name.map(machine::check_name).transpose()?;
         let query = server_name.map(|name| format!("?server={name}")).unwrap_or_default();

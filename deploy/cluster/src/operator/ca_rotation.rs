@@ -58,7 +58,7 @@ impl Cluster {
         current
             .as_ref()
             .unwrap_or(self)
-            .client_of([vec![self.url.clone()], self.known_servers.clone()].concat())
+            .client_for([vec![self.url.clone()], self.known_servers.clone()].concat())
     }
 
     /// Starts a rotation unless one is in progress.
@@ -83,8 +83,7 @@ impl Cluster {
 
     /// Waits until the rotation needs a confirmation or has ended. `timeout` and `on_poll` are as
     /// for [`Self::rotate_key`].
-    #[deprecated(note = "follow_ca_rotation=>wait_for_ca_rotation")]
-    pub async fn follow_ca_rotation(
+    pub async fn wait_for_ca_rotation(
         &self,
         mut rotation: CaRotation,
         timeout: Duration,
@@ -124,8 +123,10 @@ impl Cluster {
     }
 
     /// The kind and name of everything that may hold a credential from before `switched_at`.
-    #[deprecated(note = "older_credentials=>credentials_issued_before")]
-    pub async fn older_credentials(&self, switched_at: Timestamp) -> Result<Vec<[String; 2]>> {
+    pub async fn credentials_issued_before(
+        &self,
+        switched_at: Timestamp,
+    ) -> Result<Vec<[String; 2]>> {
         let client = self.reconnect()?;
         let tokens = ListParams {
             field_selector: "type=kubernetes.io/service-account-token".to_owned(),

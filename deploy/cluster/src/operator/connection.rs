@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use kontiki_api::kubeconfig::{self, User};
 use kontiki_client::Client;
 use kontiki_node::{files, kubeconfig::CurrentContext};
-use kontiki_pki::Pair;
+use kontiki_pki::CertificateKeyPair;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -75,8 +75,7 @@ impl Cluster {
     }
 
     /// Creates a client for the given server URLs with the kubeconfig's credentials.
-    #[deprecated(note = "client_of=>client_for")]
-    pub fn client_of(&self, servers: Vec<String>) -> Result<Client> {
+    pub fn client_for(&self, servers: Vec<String>) -> Result<Client> {
         self.credentials.client(servers)
     }
 }
@@ -120,7 +119,7 @@ pub(crate) fn kubeconfig_text(
     url: &str,
     servers: &[String],
     ca: &str,
-    identity: &Pair,
+    identity: &CertificateKeyPair,
 ) -> Result<String> {
     let mut cluster = json!(kubeconfig::Cluster::new(url, ca));
     if !servers.is_empty() {

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Cluster;
 use crate::{
-    protocol::Info,
+    protocol::ClusterInfo,
     records::{self, Record},
-    revocation::{ADMIN_USER, RevocationRecord, RevokeRequest, Revoked},
+    revocation::{ADMIN_USER, RevocationRecord, RevokeRequest, RevokeResponse},
 };
 
 /// A certificate from [`Cluster::create_kubeconfig`].
@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     /// Revokes all certificates that were issued to `user` until now.
-    pub async fn revoke_user(&self, user: &str) -> Result<Revoked> {
+    pub async fn revoke_user(&self, user: &str) -> Result<RevokeResponse> {
         self.info().await?;
         let body = serde_json::to_vec(&RevokeRequest { user: user.to_owned() })?;
         match self
@@ -137,7 +137,10 @@ async fn list(
 }
 
 /// The users with a working kubeconfig from one of the CAs that a rotation is about to remove.
-pub(super) async fn users_of_old_cas(client: &Client, info: &Info) -> Result<BTreeSet<String>> {
+pub(super) async fn users_of_old_cas(
+    client: &Client,
+    info: &ClusterInfo,
+) -> Result<BTreeSet<String>> {
     let rows = list(client, info.time, |record| {
         record.issuer_index(&info.ca).is_some_and(|position| position > 0)
     })

@@ -30,7 +30,7 @@ pub use self::{
 pub use super::records::{NodeRecord, OneTime, TokenRecord};
 use crate::{
     machine,
-    protocol::{self, Info, Member, Role},
+    protocol::{self, ClusterInfo, Member, Role},
     records::{self, RotationRequest},
     token::{self, Token},
 };
@@ -67,7 +67,7 @@ pub(super) async fn create_token(
 
 impl Cluster {
     /// Fails unless the cluster was formed with `--cluster-init`.
-    async fn info(&self) -> Result<Info> {
+    async fn info(&self) -> Result<ClusterInfo> {
         match self.client.request(Method::GET, protocol::INFO.to_owned(), "", Bytes::new()).await {
             Err(error) if error.status().is_some_and(|status| matches!(status.code, 403 | 404)) => {
                 bail!(
@@ -135,8 +135,9 @@ impl Cluster {
         // removal.
         let others =
             members.iter().filter(|other| !other.matches(name_or_id) && other.status.is_some());
-        let client = self
-            .client_of(others.map(|other| other.url.clone()).chain([self.url.clone()]).collect())?;
+        let client = self.client_for(
+            others.map(|other| other.url.clone()).chain([self.url.clone()]).collect(),
+        )?;
         let no_such_member =
             || format!("the cluster has no member {name_or_id}; `kontiki member list` shows them");
         ensure!(member.is_some() || machine::check_name(name_or_id).is_ok(), no_such_member());

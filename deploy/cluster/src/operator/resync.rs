@@ -80,7 +80,7 @@ impl Cluster {
     async fn connect_to_any_server(&self) -> Result<(Client, Vec<Member>)> {
         let mut first_error = None;
         for url in std::iter::once(&self.url).chain(&self.known_servers) {
-            let client = self.client_of(vec![url.clone()])?;
+            let client = self.client_for(vec![url.clone()])?;
             match list(&client).await {
                 Ok(member_list) => return Ok((client, member_list)),
                 Err(error) => {

@@ -33,7 +33,7 @@ impl Cluster {
             if rotation.step == RotationStep::Done {
                 return Ok(rotation.key);
             }
-            if let Some(blocking_error) = &rotation.obstacle {
+            if let Some(blocking_error) = &rotation.blocking_error {
                 bail!("the old key stays, because the server {blocking_error}. {RESUME_HINT}");
             }
             sleep_with_jitter(POLL_INTERVAL / 2).await;

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use kontiki_api::resources::CERTIFICATE_SIGNING_REQUESTS;
 use kontiki_client::Patch;
-use kontiki_pki::Pair;
+use kontiki_pki::CertificateKeyPair;
 use rcgen::{KeyPair, PublicKeyData, SigningKey};
 use serde_json::{Value, json};
 use yasna::models::ObjectIdentifier;
@@ -77,9 +77,9 @@ impl Cluster {
             &self.url,
             &self.known_servers,
             &self.credentials.config.authority_pem,
-            &Pair { certificate, key: key.serialize_pem() },
+            &CertificateKeyPair { certificate, key: key.serialize_pem() },
         )
-        .map(|text| IssuedKubeconfig { text, record_result: record_result })
+        .map(|text| IssuedKubeconfig { text, record_result })
     }
 
     async fn wait_for_certificate(&self, name: &str) -> Result<String> {

@@ -12,15 +12,15 @@ use tokio::sync::watch;
 
 use super::{Routes, local_members};
 use crate::{
-    protocol::{self, Info},
-    server::Running,
+    protocol::{self, ClusterInfo},
+    server::ServerContext,
 };
 
 /// How often a server checks whether its information has changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The information that is in memory: all but the CA certificate.
-fn info_without_ca(context: &Running) -> Info {
+fn info_without_ca(context: &ServerContext) -> ClusterInfo {
     let voters = local_members(context).into_iter().filter(|member| !member.is_learner);
     let servers: Vec<_> = voters.map(|member| member.peer.ip()).collect();
     let epoch = context.server.state.get().epoch;
@@ -28,11 +28,19 @@ fn info_without_ca(context: &Running) -> Info {
     let ca_step = context.ca_step.lock().clone();
     let digest =
         hex::encode(Sha256::digest(json!([epoch, servers, rotation, ca_step]).to_string()));
-    Info { ca: String::new(), time: Timestamp::now(), epoch, servers, rotation, ca_step, digest }
+    ClusterInfo {
+        ca: String::new(),
+        time: Timestamp::now(),
+        epoch,
+        servers,
+        rotation,
+        ca_step,
+        digest,
+    }
 }
 
 /// Publishes [`ClusterInfo::digest`] until the server shuts down.
-pub(super) fn watch_digest(context: Arc<Running>) -> watch::Receiver<String> {
+pub(super) fn watch_digest(context: Arc<ServerContext>) -> watch::Receiver<String> {
     let (sender, receiver) = watch::channel(String::new());
     let shutdown = context.api.server().shutdown.clone();
     tokio::spawn(shutdown.run_until_cancelled_owned(async move {
@@ -48,8 +56,11 @@ pub(super) fn watch_digest(context: Arc<Running>) -> watch::Receiver<String> {
 }
 
 impl Routes {
-    pub(super) fn info(&self) -> Result<Info> {
-        Ok(Info { ca: self.context.server.ca_certificate()?, ..info_without_ca(&self.context) })
+    pub(super) fn info(&self) -> Result<ClusterInfo> {
+        Ok(ClusterInfo {
+            ca: self.context.server.ca_certificate()?,
+            ..info_without_ca(&self.context)
+        })
     }
 
     /// Holds the poll of a node that has the current information. The route is public, so other

@@ -184,7 +184,8 @@ impl Routes {
         node: &NodeIdentity,
         record: &mut NodeRecord,
     ) -> Result<IssuedCertificate, Status> {
-        let rotation = records::rotation(&self.context.client).await.map_err(unavailable)?;
+        let rotation =
+            records::read_rotation_id(&self.context.client).await.map_err(unavailable)?;
         let mut validity = Validity::starting_at(
             Timestamp::now(),
             self.context.server.options.certificate_lifetime,

@@ -17,7 +17,7 @@ impl Routes {
         changed: impl Future + Send + 'static,
     ) -> Option<BoxFuture<'static, ()>> {
         let api = self.context.api.server();
-        let mut leaderless = api.storage.cut_off.clone();
+        let mut leaderless = api.storage.leader_lost.clone();
         let shutdown = api.shutdown.clone();
         if *leaderless.borrow() {
             return None;

@@ -12,11 +12,11 @@ use super::{PROBE_TIMEOUT, Routes, forbidden, is_listening, unavailable};
 use crate::{
     join_validation,
     protocol::{self, AddMemberRequest, AddMemberResponse, Member, ServerStatus},
-    server::Running,
+    server::ServerContext,
 };
 
 /// The member list from this server's local store state, sorted by name and without statuses.
-pub(crate) fn local_members(context: &Running) -> Vec<Member> {
+pub(crate) fn local_members(context: &ServerContext) -> Vec<Member> {
     let port = context.server.settings().api_port;
     let convert = |member: kontiki_proto::etcdserverpb::Member| {
         let peer: std::net::SocketAddr =

@@ -17,7 +17,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::future::BoxFuture;
 use kontiki_api::{revocation::PATH as REVOCATIONS, status::Status};
 use kontiki_apiserver::service::{Call, ExtraRoutes};
-use kontiki_pki::Authority;
+use kontiki_pki::CertificateAuthority;
 use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kontiki_store::kv::Kv;
 use parking_lot::Mutex;
@@ -31,7 +31,7 @@ use crate::{
     ca_rotation::requests as ca_rotation,
     encryption, keys,
     protocol::{self, ServerStatus},
-    server::Running,
+    server::ServerContext,
     tasks,
 };
 
@@ -42,13 +42,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const PUBLIC_PATHS: [&str; 3] = [protocol::INFO, protocol::JOIN, protocol::RENEW];
 
 pub(super) struct Routes {
-    context: Arc<Running>,
+    context: Arc<ServerContext>,
     rate_limit: Mutex<RateLimit>,
     info_digest: watch::Receiver<String>,
 }
 
 impl Routes {
-    pub(super) fn new(context: Arc<Running>) -> Self {
+    pub(super) fn new(context: Arc<ServerContext>) -> Self {
         Self {
             info_digest: info::watch_digest(Arc::clone(&context)),
             context,
@@ -57,9 +57,9 @@ impl Routes {
     }
 
     /// Reads the node CA for each use, because a rotation replaces it.
-    fn node_ca(&self) -> Result<Authority> {
+    fn node_ca(&self) -> Result<CertificateAuthority> {
         let _guard = self.context.server.lock_keys()?;
-        Authority::read(&self.context.server.options.pki(), keys::NODE_CA)
+        CertificateAuthority::read(&self.context.server.options.pki(), keys::NODE_CA)
     }
 
     async fn status(&self) -> ServerStatus {
@@ -91,9 +91,9 @@ impl Routes {
         ServerStatus {
             diverged: divergence.diverged,
             disputed: divergence.disputed,
-            full_disk: [options.store_directory(), options.directory()]
+            disk_warning: [options.store_directory(), options.directory()]
                 .iter()
-                .find_map(|directory| kontiki_node::disk::shortage(directory)),
+                .find_map(|directory| kontiki_node::disk::describe_shortage(directory)),
             enforces_revocations: true,
             leader: leadership.leader_id,
             term: Some(leadership.term),
@@ -153,7 +153,7 @@ impl Routes {
                 encode(self.list_backups(call.info.flag("local")).await)
             }
             ("POST", protocol::BACKUPS, _) => {
-                encode(self.request_backup_on(call.info.every("server").next()).await?)
+                encode(self.request_backup_on(call.info.parameter_values("server").next()).await?)
             }
             ("POST", protocol::RESYNC, _) => {
                 encode(self.resync_member(call.info.parameter("member")).await?)

@@ -44,13 +44,13 @@ impl Routes {
         // A removal must be possible while Secrets cannot be read.
         let owner = self.find_name_owner(&member.name).await.unwrap_or_default();
         let removal = Removal { member: member.clone(), joined: owner.map(|record| record.joined) };
-        let attempt = removal.begin(&self.context.store).await.map_err(unavailable)?;
+        let attempt = removal.record(&self.context.store).await.map_err(unavailable)?;
         match self.remove_from_store(member.id).await {
             Ok(()) => {}
             // A concurrent request has removed it.
             Err(Error::MemberNotFound) => self.catch_up().await?,
             Err(Error::Unhealthy | Error::MemberNotEnoughStarted) => {
-                removal::withdraw(&self.context.store, attempt).await;
+                removal::cancel_attempt(&self.context.store, attempt).await;
                 let name = if member.name.is_empty() { name_or_id } else { &member.name };
                 return Err(conflict(format!(
                     "without {name} the cluster would have no quorum; start or remove the servers \
@@ -124,13 +124,13 @@ impl Routes {
         members: &[Member],
     ) -> Result<Option<Member>> {
         let is_target = |removal: &Removal| removal.member.matches(name_or_id);
-        let due = removal::due(&self.context).await?.into_iter().find(is_target);
+        let due = removal::list_due(&self.context).await?.into_iter().find(is_target);
         let removal = match due {
             Some(removal) => Some(removal),
             None => self.record_implicit_removal(name_or_id, members).await?,
         };
         let Some(removal) = removal else {
-            return Ok(removal::completed(&self.context)
+            return Ok(removal::list_completed(&self.context)
                 .await?
                 .into_iter()
                 .find(is_target)
@@ -167,7 +167,7 @@ impl Routes {
             status: None,
         };
         let removal = Removal { member, joined: Some(record.joined) };
-        removal.begin(&self.context.store).await?;
+        removal.record(&self.context.store).await?;
         Ok(Some(removal))
     }
 

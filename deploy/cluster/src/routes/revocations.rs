@@ -18,7 +18,7 @@ use super::{Routes, unavailable};
 use crate::{
     protocol::Member,
     records::{self, NodeRecord},
-    revocation::{self, ADMIN_USER, RevokeRequest, Revoked},
+    revocation::{self, ADMIN_USER, RevokeRequest, RevokeResponse},
     tasks,
 };
 
@@ -44,7 +44,7 @@ impl Routes {
 
     /// Does all slow work before the write, because a caller that revokes itself is disconnected
     /// soon after it.
-    pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<Revoked, Status> {
+    pub(super) async fn revoke(&self, request: RevokeRequest) -> Result<RevokeResponse, Status> {
         let client = &self.context.client;
         let user = request.user.as_str();
         revocation::check_user(user).map_err(|error| Status::bad_request(error.to_string()))?;
@@ -106,7 +106,7 @@ fn rejection_reason<'a>(
     ))
 }
 
-fn build_response(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Revoked {
+fn build_response(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> RevokeResponse {
     let names = |server: fn(&Member) -> bool, node: fn(&Value) -> bool| -> Vec<String> {
         let servers =
             members.iter().filter(|member| server(member)).map(|member| member.name.as_str());
@@ -114,7 +114,7 @@ fn build_response(cutoff: Timestamp, members: &[Member], nodes: &[Value]) -> Rev
             servers.chain(nodes.iter().filter(|object| node(object)).map(meta::name)).collect();
         unique.into_iter().filter(|name| !name.is_empty()).map(str::to_owned).collect()
     };
-    Revoked {
+    RevokeResponse {
         cutoff,
         outdated: names(is_outdated, |node| {
             node["metadata"]["annotations"][NODE_ANNOTATION].is_null()

@@ -6,17 +6,17 @@ use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_api::revocation::Revocations;
 use kontiki_client::{Client, https::HttpsConfig};
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
 use kontiki_node::api_server::EncryptionConfigFile;
 use kontiki_node::{
     client,
     files::{self, read_text},
     server::Credentials,
 };
-use kontiki_pki::{Authority, Leaf};
+use kontiki_pki::{CertificateAuthority, LeafSubject};
 use kontiki_store::TlsFiles;
 
-use super::Enrolled;
+use super::EnrolledServer;
 use crate::{
     agent,
     certificates::{self, Validity},
@@ -41,7 +41,7 @@ pub(crate) struct SubjectAltNames {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Enrolled {
+impl EnrolledServer {
     /// The files for [`kontiki_node::server::Options`].
     #[must_use]
     pub fn credentials(&self) -> Credentials {
@@ -158,23 +158,23 @@ impl Enrolled {
         let pki = self.options.pki();
         let serving_ca = keys::serving_ca(&pki)?;
         let validity = Validity::starting_at(Timestamp::now(), self.options.certificate_lifetime)?;
-        let ca = Authority::read(&pki, keys::CA)?;
-        let node_ca = Authority::read(&pki, keys::NODE_CA)?;
+        let ca = CertificateAuthority::read(&pki, keys::CA)?;
+        let node_ca = CertificateAuthority::read(&pki, keys::NODE_CA)?;
         write_atomically(
             &pki.join(CLIENT_CAS),
             [ca.certificate(), node_ca.certificate()].concat().as_bytes(),
-            PUBLIC,
+            PUBLIC_FILE_MODE,
         )?;
-        let store_ca = Authority::read(&pki, keys::STORE_CA)?;
-        let front_proxy_ca = Authority::read(&pki, keys::FRONT_PROXY_CA)?;
+        let store_ca = CertificateAuthority::read(&pki, keys::STORE_CA)?;
+        let front_proxy_ca = CertificateAuthority::read(&pki, keys::FRONT_PROXY_CA)?;
         let SubjectAltNames { dns_names, addresses } = self.api_sans()?;
-        let masters_leaf = |common_name| Leaf {
+        let masters_leaf = |common_name| LeafSubject {
             common_name,
             organizations: &["system:masters"],
-            ..Leaf::default()
+            ..LeafSubject::default()
         };
         let node_user = certificates::node_user(&state.name);
-        let sign = |ca: &Authority, leaf: &Leaf<'_>| {
+        let sign = |ca: &CertificateAuthority, leaf: &LeafSubject<'_>| {
             let earliest =
                 revocations.earliest_not_before(leaf.common_name).unwrap_or(validity.not_before);
             Validity { not_before: earliest.max(validity.not_before), ..validity }.sign(ca, leaf)
@@ -183,7 +183,7 @@ impl Enrolled {
             (
                 API_SERVER,
                 &serving_ca,
-                Leaf {
+                LeafSubject {
                     common_name: "kube-apiserver",
                     organizations: &[],
                     dns_names: &dns_names,
@@ -195,12 +195,16 @@ impl Enrolled {
             (
                 FRONT_PROXY_CLIENT,
                 &front_proxy_ca,
-                Leaf { common_name: "front-proxy-client", ..Leaf::default() },
+                LeafSubject { common_name: "front-proxy-client", ..LeafSubject::default() },
             ),
             (
                 STORE,
                 &store_ca,
-                Leaf { common_name: &state.name, addresses: &state.addresses, ..Leaf::default() },
+                LeafSubject {
+                    common_name: &state.name,
+                    addresses: &state.addresses,
+                    ..LeafSubject::default()
+                },
             ),
             (
                 agent::KUBELET_CERTIFICATE,
@@ -220,7 +224,7 @@ impl Enrolled {
             ca.certificate(),
             &admin,
         )?;
-        write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET)?;
+        write_atomically(&self.options.kubeconfig, kubeconfig.as_bytes(), SECRET_FILE_MODE)?;
         *self.validity.lock() = validity;
         Ok(())
     }

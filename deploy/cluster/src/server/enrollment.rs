@@ -12,10 +12,10 @@ use kontiki_node::{
 };
 use parking_lot::Mutex;
 
-use super::{Enrolled, Options, exclusion, relocation};
+use super::{EnrolledServer, Options, exclusion, relocation};
 use crate::{
     certificates::Validity,
-    join_client::Join,
+    join_client::JoinConfig,
     join_validation, keys, machine,
     protocol::{NodeIdentity, Role},
     settings::Settings,
@@ -28,7 +28,7 @@ const ADDRESS_FLAG: &str = "--advertise-address";
 /// Obtains the cluster's keys and signs the server's certificates. Only the first start with a
 /// [`JoinConfig`] contacts another server, so a cluster can restart even if its certificates
 /// expired while it was off.
-pub async fn enroll(options: Options) -> Result<Enrolled> {
+pub async fn enroll(options: Options) -> Result<EnrolledServer> {
     if options.kubelet_port.is_some() {
         machine::check_can_run_pods()?;
     }
@@ -69,7 +69,7 @@ pub(super) fn finish_enrollment(
     options: Options,
     mut state: State,
     lock: std::fs::File,
-) -> Result<Enrolled> {
+) -> Result<EnrolledServer> {
     let lifetime = options.certificate_lifetime;
     state.settings.vip = options.vip.unwrap_or(state.settings.vip);
     state.settings.load_balancer = options.load_balancer.unwrap_or(state.settings.load_balancer);
@@ -82,7 +82,7 @@ pub(super) fn finish_enrollment(
     }
     let validity = Mutex::new(Validity::starting_at(Timestamp::now(), lifetime)?);
     let revocations = Mutex::new(crate::revocation::read_saved(&options.directory())?);
-    let enrolled = Enrolled {
+    let enrolled = EnrolledServer {
         state: StateFile::save(&options.directory(), state)?,
         options,
         validity,
@@ -97,7 +97,7 @@ pub(super) fn finish_enrollment(
 
 async fn restart(options: &Options, mut state: State) -> Result<State> {
     state.check_name(options.name.as_deref())?;
-    state.settings.check(&options.requested)?;
+    state.settings.check(&options.requested_settings)?;
     if let Some(join) = &options.join {
         let remedy = format!("to join again, move {} away", options.directory().display());
         join.check_same_cluster(
@@ -134,9 +134,9 @@ async fn restart(options: &Options, mut state: State) -> Result<State> {
 }
 
 async fn create(options: &Options) -> Result<State> {
-    let name = machine::name(options.name.as_deref())?;
+    let name = machine::node_name(options.name.as_deref())?;
     let addresses = addresses(options, None)?;
-    let settings = &options.initial;
+    let settings = &options.initial_settings;
     settings.cluster_dns()?;
     join_validation::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
     check_ports(options, addresses[0], settings)?;
@@ -153,8 +153,8 @@ async fn create(options: &Options) -> Result<State> {
     Ok(state)
 }
 
-async fn join(options: &Options, join: &Join) -> Result<State> {
-    let name = machine::name(options.name.as_deref())?;
+async fn join(options: &Options, join: &JoinConfig) -> Result<State> {
+    let name = machine::node_name(options.name.as_deref())?;
     let addresses = addresses(options, join.server.resolve().await)?;
     let secret = state::node_secret(&options.directory())?;
     let node = NodeIdentity {
@@ -163,7 +163,8 @@ async fn join(options: &Options, join: &Join) -> Result<State> {
         addresses: addresses.clone(),
         public_key: String::new(),
     };
-    let (token, info, response) = join.send(Role::Server, node, options.requested.clone()).await?;
+    let (token, info, response) =
+        join.send(Role::Server, node, options.requested_settings.clone()).await?;
     check_ports(options, addresses[0], &response.settings)?;
     let sealed = response.sealed_keys.context("the server sent no keys")?;
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;

@@ -8,7 +8,7 @@
 use std::{fs, io::ErrorKind, path::Path};
 
 use anyhow::{Context, Error, Result, anyhow};
-use kontiki_host::files::{PUBLIC, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
 
 const FILE: &str = "excluded";
 
@@ -21,8 +21,8 @@ fn excluded_error(directory: &Path, cause: &str) -> Error {
 pub(super) fn record(directory: &Path, cause: &str) -> Error {
     let path = directory.join(FILE);
     // An empty file can often be created even on a full disk.
-    if let Err(error) = write_atomically(&path, cause.as_bytes(), PUBLIC)
-        .or_else(|_| write_atomically(&path, b"", PUBLIC))
+    if let Err(error) = write_atomically(&path, cause.as_bytes(), PUBLIC_FILE_MODE)
+        .or_else(|_| write_atomically(&path, b"", PUBLIC_FILE_MODE))
     {
         tracing::error!("cannot record that this server must not start again: {error:#}");
     }

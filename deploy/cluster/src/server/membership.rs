@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::Method;
 use kontiki_client::Client;
 use kontiki_node::{
-    server::{self, Prepared},
+    server::{self, PreparedServer},
     sleep_with_jitter,
 };
 use kontiki_store::{
@@ -17,7 +17,7 @@ use kontiki_store::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{Enrolled, exclusion};
+use super::{EnrolledServer, exclusion};
 use crate::{
     join_client::{self, BUSY_TIMEOUT, ServerUrl},
     protocol::{self, AddMemberRequest, AddMemberResponse, Member},
@@ -34,12 +34,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Fails if another server reports a higher epoch, which means that the cluster was reset or
 /// restored without this server.
-pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
+pub(crate) async fn check_epoch(server: &EnrolledServer) -> Result<()> {
     let state = server.state.get();
     let tls = join_client::tls_config_with_ca(&server.ca_certificate()?)?;
     let has_higher_epoch = async |address| {
         let url = ServerUrl::new(address, state.settings.api_port);
-        let info = tokio::time::timeout(EPOCH_PROBE_TIMEOUT, join_client::info(&url, &tls))
+        let info = tokio::time::timeout(EPOCH_PROBE_TIMEOUT, join_client::fetch_info(&url, &tls))
             .await
             .ok()?
             .ok()?;
@@ -61,10 +61,10 @@ pub(crate) async fn check_epoch(server: &Enrolled) -> Result<()> {
 
 /// Starts the store and waits until the member is a voter. Returns `None` if `cancel` fires first.
 pub(super) async fn start(
-    server: &Enrolled,
-    prepared: Prepared,
+    server: &EnrolledServer,
+    prepared: PreparedServer,
     cancel: &CancellationToken,
-) -> Result<Option<server::Member>> {
+) -> Result<Option<server::ServerWithStore>> {
     let Some(added) = cancel.run_until_cancelled(ensure_added(server)).await else {
         return Ok(None);
     };
@@ -102,7 +102,7 @@ pub(super) async fn start(
 }
 
 /// A client of the other servers.
-fn cluster_client(server: &Enrolled) -> Result<Client> {
+fn cluster_client(server: &EnrolledServer) -> Result<Client> {
     let mut servers = server.state.get().other_servers();
     servers.extend(server.options.join.iter().map(|join| join.server.to_string()));
     server.admin_client(servers)
@@ -110,7 +110,7 @@ fn cluster_client(server: &Enrolled) -> Result<Client> {
 
 /// Registers the store as a learner, unless it is already a member or is about to create the
 /// cluster.
-async fn ensure_added(server: &Enrolled) -> Result<()> {
+async fn ensure_added(server: &EnrolledServer) -> Result<()> {
     check_epoch(server).await?;
     let state = server.state.get();
     let directory = server.options.store_directory();
@@ -187,7 +187,7 @@ async fn add(client: &Client, request: &AddMemberRequest) -> Result<AddMemberRes
 
 /// Waits until the leader promotes this learner to a voter. There is no deadline for catching up,
 /// because the time depends on the store's size.
-async fn wait_for_promotion(server: &Enrolled, store: &kontiki_store::Handle) -> Result<()> {
+async fn wait_for_promotion(server: &EnrolledServer, store: &kontiki_store::Handle) -> Result<()> {
     let wait = async {
         let mut leadership = store.leadership();
         if tokio::time::timeout(

@@ -38,11 +38,11 @@ use crate::{
     autoscaler, backup,
     certificates::Validity,
     encryption,
-    join_client::Join,
+    join_client::JoinConfig,
     marker::Marker,
     protocol,
     routes::{PUBLIC_PATHS, Routes},
-    settings::{Requested, Settings},
+    settings::{RequestedSettings, Settings},
     state::StateFile,
     tasks,
     token::Token,
@@ -72,13 +72,11 @@ pub struct Options {
     /// The server's address, optionally followed by its node's IPv6 address; detected if empty.
     pub addresses: Vec<IpAddr>,
     /// The cluster to join. If `None`, the first start creates a new cluster.
-    pub join: Option<Join>,
+    pub join: Option<JoinConfig>,
     /// The settings of a new cluster.
-    #[deprecated(note = "initial=>initial_settings")]
-    pub initial: Settings,
+    pub initial_settings: Settings,
     /// The cluster-wide settings that flags specify explicitly.
-    #[deprecated(note = "requested=>requested_settings")]
-    pub requested: Requested,
+    pub requested_settings: RequestedSettings,
     /// Replaces the stored or inherited [`Settings::vip`].
     pub vip: Option<Option<Ipv4Addr>>,
     /// Replaces the stored or inherited [`Settings::load_balancer`].
@@ -116,7 +114,7 @@ impl Options {
     }
 
     fn marker(&self) -> Marker {
-        if self.initial.loopback_only {
+        if self.initial_settings.loopback_only {
             return Marker::temporary(&self.data_dir, &self.kubeconfig);
         }
         Marker::new(&self.data_dir, Some(&self.kubeconfig))
@@ -130,8 +128,7 @@ impl Options {
 }
 
 /// A server that has the cluster's keys and its own certificates.
-#[deprecated(note = "Enrolled=>EnrolledServer")]
-pub struct Enrolled {
+pub struct EnrolledServer {
     pub(super) options: Options,
     pub(super) state: StateFile,
     /// Validity of the most recently signed certificates.
@@ -151,13 +148,11 @@ pub struct EmbeddedAgent {
     /// requests.
     pub runtime: tokio::runtime::Handle,
     /// See [`agent::run`].
-    #[deprecated(note = "machine_stops=>machine_shutdown")]
-    pub machine_stops: CancellationToken,
+    pub machine_shutdown: CancellationToken,
 }
 
 /// Join information that the first server reports once its cluster is ready.
-#[deprecated(note = "Created=>CreatedCluster")]
-pub struct Created {
+pub struct CreatedCluster {
     /// The URL to join.
     pub url: String,
     /// A token for further servers.
@@ -169,9 +164,8 @@ pub struct Created {
 }
 
 /// State shared by the routes and background tasks of a running server.
-#[deprecated(note = "Running=>ServerContext")]
-pub(super) struct Running {
-    pub server: Enrolled,
+pub(super) struct ServerContext {
+    pub server: EnrolledServer,
     pub store: kontiki_store::Handle,
     pub api: Handle,
     /// False if the API server has the operator's own EncryptionConfiguration.
@@ -191,7 +185,7 @@ pub(super) struct Running {
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
 }
 
-impl Enrolled {
+impl EnrolledServer {
     #[must_use]
     pub fn name(&self) -> String {
         self.state.get().name
@@ -242,7 +236,7 @@ impl Enrolled {
         self,
         mut options: server::Options,
         agent: Option<EmbeddedAgent>,
-        on_created: fn(&Created),
+        on_created: fn(&CreatedCluster),
         cancel: CancellationToken,
     ) -> Result<()> {
         options.api_server.listen.address.set_ip(self.settings().listen_address(self.address()));
@@ -265,7 +259,7 @@ impl Enrolled {
             Arc::new(store.clone())
         };
         let api = Box::pin(member.start_api(kv, &cancel)).await?;
-        let context = Arc::new(Running {
+        let context = Arc::new(ServerContext {
             client: client::in_process_admin(api.handle()),
             api: api.handle().clone(),
             manages_encryption,
@@ -329,7 +323,7 @@ impl Enrolled {
 async fn run_agent(
     mut agent: EmbeddedAgent,
     transport: Arc<HttpsTransport>,
-    context: Arc<Running>,
+    context: Arc<ServerContext>,
     api: Handle,
     cancel: CancellationToken,
 ) -> Result<()> {
@@ -349,11 +343,16 @@ async fn run_agent(
         BOOTSTRAP_TIMEOUT
     };
     drop(tokio::time::timeout(timeout, cancel.run_until_cancelled(api.bootstrapped())).await);
-    if let Err(error) =
-        agent::run_with(agent.options, transport, None, cancel.child_token(), agent.machine_stops)
-            .await
+    if let Err(error) = agent::run_with(
+        agent.options,
+        transport,
+        None,
+        cancel.child_token(),
+        agent.machine_shutdown,
+    )
+    .await
     {
-        context.report(
+        context.report_problems(
             "run the agent",
             vec![format!("its agent has stopped, and starts again with the server: {error:#}")],
         );

@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use kontiki_proto::kontiki::store::v1::{Member, change_membership_request::Change};
 use tokio::time::Instant;
 
-use super::Enrolled;
+use super::EnrolledServer;
 use crate::{machine, state::State};
 
 /// How long a starting machine may take to get its former address, as from DHCP.
@@ -43,7 +43,7 @@ pub(super) async fn new_addresses(
 
 /// Records the server's address in the store, if the server is its only member and has moved.
 pub(super) async fn update_peer_url(
-    server: &Enrolled,
+    server: &EnrolledServer,
     store: &kontiki_store::Handle,
 ) -> Result<()> {
     let peer_urls = vec![format!("https://{}", server.peer_address())];

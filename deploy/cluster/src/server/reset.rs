@@ -31,7 +31,7 @@ pub async fn reset(options: Options) -> Result<i64> {
         no_member()
     );
     state.check_name(options.name.as_deref())?;
-    state.settings.check(&options.requested)?;
+    state.settings.check(&options.requested_settings)?;
 
     let others: Vec<_> =
         state.servers.iter().copied().filter(|address| *address != state.address()).collect();

@@ -18,7 +18,7 @@ use kontiki_host::files::create_directory;
 use kontiki_node::{sleep_with_jitter, systemd};
 use kontiki_store::service::quarantine;
 
-use super::{Enrolled, check_epoch};
+use super::{EnrolledServer, check_epoch};
 use crate::state::Phase;
 
 /// Name prefix of the directories with diverged data.
@@ -33,7 +33,7 @@ pub fn is_quarantined(store_directory: &Path) -> bool {
     quarantine::is_marked(store_directory)
 }
 
-impl Enrolled {
+impl EnrolledServer {
     /// Returns at once unless the server is quarantined. Otherwise serves nothing until the
     /// operator requests a resync, and then leaves the server ready to join with an empty store.
     /// Can be cancelled.
@@ -53,7 +53,7 @@ impl Enrolled {
                      `kontiki status` shows the command that copies the state again"
                 );
                 // Otherwise `systemctl restart` would block until the resync.
-                systemd::ready();
+                systemd::notify_ready();
                 let options = self.store_options();
                 let peer_urls = tokio::select! {
                     requested = quarantine::serve(&options) => requested.context("report the quarantine")?,

@@ -5,8 +5,7 @@ use serde::Serialize;
 /// The state of a node's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[deprecated(note = "Process=>ProcessState")]
-pub enum Process {
+pub enum ProcessState {
     /// The node's init is running.
     Running,
     /// Stopped by `kontiki node stop`.
@@ -23,7 +22,7 @@ pub struct ObservedNode {
     pub name: String,
     /// The address of the API, on a server.
     pub api: Option<std::net::SocketAddr>,
-    pub process: Process,
+    pub process: ProcessState,
     /// Whether the node has a ready API server.
     pub api_ready: bool,
     /// Whether undecryptable Secrets are the only reason why the API server is not ready.
@@ -32,8 +31,7 @@ pub struct ObservedNode {
 
 /// The state of a cluster, as observed from the host.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Processes=>HostStatus")]
-pub struct Processes {
+pub struct HostStatus {
     /// Name of the cluster.
     pub name: String,
     /// Whether the supervisor runs.
@@ -42,13 +40,14 @@ pub struct Processes {
     pub nodes: Vec<ObservedNode>,
 }
 
-impl Processes {
+impl HostStatus {
     /// Whether no node is running or about to be started, as after `down --keep-data`, a reboot, or
     /// `node stop` of every node.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.nodes.iter().all(|node| {
-            node.process == Process::Stopped || node.process == Process::Down && !self.supervised
+            node.process == ProcessState::Stopped
+                || node.process == ProcessState::Down && !self.supervised
         })
     }
 

@@ -11,7 +11,7 @@ mod report;
 
 pub use self::{
     diagnosis::diagnose,
-    host::{ObservedNode, Process, Processes},
-    observe::{ApiState, Observed, Target, observe, report, sample},
-    report::{Problem, Ready, Reference, Report, Verdict},
+    host::{HostStatus, ObservedNode, ProcessState},
+    observe::{ApiState, Observation, Target, observe, report, sample_api_state},
+    report::{Health, ObjectRef, Problem, ReadyCount, Report},
 };

@@ -116,8 +116,7 @@ impl Object {
     }
 
     /// `NAME -n NAMESPACE`, for use in a suggested command.
-    #[deprecated(note = "arguments=>cli_arguments")]
-    pub fn arguments(&self) -> String {
+    pub fn cli_arguments(&self) -> String {
         format!("{} -n {}", self.metadata.name, self.metadata.namespace)
     }
 
@@ -135,7 +134,7 @@ impl Object {
     /// Whether the failover controller marked a node unreachable. It may still have the Ready
     /// condition.
     pub fn is_unreachable(&self) -> bool {
-        self.condition(kontiki_controllers::failover::CONDITION, "True").is_some()
+        self.condition(kontiki_controllers::failover::UNREACHABLE_CONDITION, "True").is_some()
     }
 
     /// Whether a pod must not run twice, so that it is replaced only after its node is confirmed to

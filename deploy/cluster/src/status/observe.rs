@@ -21,9 +21,9 @@ use super::{
 };
 use crate::{
     operator::members,
-    protocol::{self, Info, Member},
+    protocol::{self, ClusterInfo, Member},
     records,
-    status::Processes,
+    status::HostStatus,
 };
 
 /// Must be longer than the time that a server waits for the other members' statuses.
@@ -44,20 +44,18 @@ pub struct Target<'a> {
 
 /// The input of the diagnosis.
 #[derive(Default)]
-#[deprecated(note = "Observed=>Observation")]
-pub struct Observed {
+pub struct Observation {
     pub url: String,
     /// The error from `url`, if it does not respond.
     pub url_error: Option<String>,
     /// Set for a local cluster.
-    pub host: Option<Processes>,
+    pub host: Option<HostStatus>,
     /// Empty if the members could not be listed.
     pub members: Vec<Member>,
     /// `None` if the Nodes could not be read.
     pub(super) objects: Option<Objects>,
     /// The resources that could not be read, each with its error.
-    #[deprecated(note = "unknown=>read_errors")]
-    pub unknown: Vec<(&'static str, String)>,
+    pub read_errors: Vec<(&'static str, String)>,
 }
 
 /// Observes and diagnoses a cluster through its API.
@@ -77,8 +75,7 @@ pub struct ApiState {
 }
 
 /// A quick summary of the nodes and pods.
-#[deprecated(note = "sample=>sample_api_state")]
-pub async fn sample(client: &Client) -> Result<ApiState> {
+pub async fn sample_api_state(client: &Client) -> Result<ApiState> {
     let nodes: Vec<Object> = list(client, NODES, REQUEST_TIMEOUT).await?;
     let pods: Vec<Object> = list(client, PODS, REQUEST_TIMEOUT).await?;
     Ok(ApiState {
@@ -107,29 +104,30 @@ pub(super) async fn list<T: DeserializeOwned>(
 }
 
 /// The HTTP status code, if a server responded.
-#[deprecated(note = "code=>status_code")]
-fn code(error: &Error) -> Option<u16> {
+fn status_code(error: &Error) -> Option<u16> {
     Some(error.downcast_ref::<kontiki_client::Error>()?.status()?.code)
 }
 
-pub async fn observe(target: &Target<'_>) -> Result<Observed> {
-    let mut observed = Observed { url: target.url.clone(), ..Observed::default() };
+pub async fn observe(target: &Target<'_>) -> Result<Observation> {
+    let mut observed = Observation { url: target.url.clone(), ..Observation::default() };
     let mut client = (target.connect)(&target.url)?;
     match get(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await {
         Ok(members) => observed.members = members,
-        Err(error) if code(&error).is_none() => observed.url_error = Some(format!("{error:#}")),
+        Err(error) if status_code(&error).is_none() => {
+            observed.url_error = Some(format!("{error:#}"))
+        }
         // Servers that were configured with explicit certificate flags do not serve the
         // `/kontiki/v1/` routes, so fall back to `/readyz`.
-        Err(error) if code(&error) == Some(404) => {
+        Err(error) if status_code(&error) == Some(404) => {
             let ready = client.request(http::Method::GET, "/readyz".to_owned(), "", Bytes::new());
             observed.url_error = with_timeout(REQUEST_TIMEOUT, async { Ok(ready.await?) })
                 .await
                 .err()
                 .map(|error| format!("{error:#}"));
         }
-        Err(error) => observed.unknown.push(("servers", format!("{error:#}"))),
+        Err(error) => observed.read_errors.push(("servers", format!("{error:#}"))),
     }
-    if members::leader(&observed.members).is_none() && observed.unknown.is_empty() {
+    if members::leader(&observed.members).is_none() && observed.read_errors.is_empty() {
         client = query_each_server(target, &mut observed.members).await.unwrap_or(client);
     }
     let may_have_quorum = if observed.members.is_empty() {
@@ -138,8 +136,12 @@ pub async fn observe(target: &Target<'_>) -> Result<Observed> {
         members::leader(&observed.members).is_some()
     };
     if may_have_quorum {
-        observed.objects =
-            Box::pin(objects(&client, !observed.members.is_empty(), &mut observed.unknown)).await;
+        observed.objects = Box::pin(read_objects(
+            &client,
+            !observed.members.is_empty(),
+            &mut observed.read_errors,
+        ))
+        .await;
     }
     Ok(observed)
 }
@@ -157,7 +159,7 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
     urls.dedup();
     let query = |url: String| async move {
         let client = (target.connect)(&url).ok()?;
-        let epoch = get::<Info>(&client, protocol::INFO, PROBE_TIMEOUT).await.ok()?.epoch;
+        let epoch = get::<ClusterInfo>(&client, protocol::INFO, PROBE_TIMEOUT).await.ok()?.epoch;
         Some((
             epoch,
             get::<Vec<Member>>(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await.ok()?,
@@ -177,8 +179,7 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
     Some(client)
 }
 
-#[deprecated(note = "objects=>read_objects")]
-async fn objects(
+async fn read_objects(
     client: &Client,
     has_records: bool,
     read_errors: &mut Vec<(&'static str, String)>,
@@ -206,7 +207,7 @@ async fn objects(
         .map_err(|error| record_error("volumes", error))
         .iter()
         .flatten()
-        .filter_map(NodeVolume::of)
+        .filter_map(NodeVolume::from_persistent_volume)
         .collect();
     let records = records.map_err(|error| record_error("certificates", error)).unwrap_or_default();
     let kontiki_autoscaler::Summary { groups: node_groups, problems: autoscaler_problems } =

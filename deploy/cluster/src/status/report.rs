@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt};
 use jiff::Timestamp;
 use serde::Serialize;
 
-use crate::{operator::members::Summary, status::Process};
+use crate::{operator::members::Summary, status::ProcessState};
 
 /// The state of a cluster. A field that is `None` could not be observed.
 #[derive(Debug, Serialize)]
@@ -15,17 +15,17 @@ pub struct Report {
     /// The name of a local cluster, or else the URL of the API.
     pub cluster: String,
     /// The overall result.
-    pub health: Verdict,
+    pub health: Health,
     /// Most severe first.
     pub problems: Vec<Problem>,
     /// The servers that are part of a quorum.
-    pub servers: Option<Ready>,
+    pub servers: Option<ReadyCount>,
     /// The store's members. Empty for a cluster that was configured with explicit certificate flags
     /// instead of `--cluster-init`.
     pub members: Vec<Summary>,
-    pub nodes: Option<Ready>,
+    pub nodes: Option<ReadyCount>,
     /// The pods of all namespaces.
-    pub pods: Option<Pods>,
+    pub pods: Option<PodCounts>,
     /// A line for each of the autoscaler's groups.
     pub node_groups: Vec<String>,
     /// The certificate that expires first.
@@ -35,7 +35,7 @@ pub struct Report {
     /// Whether any responding server takes scheduled backups.
     pub backups_scheduled: bool,
     /// The process state of each node of a local cluster, by node name. Empty for other clusters.
-    pub processes: BTreeMap<String, Process>,
+    pub processes: BTreeMap<String, ProcessState>,
     /// For each ingress port of a local cluster, the port of the host's 127.0.0.1 that leads to it.
     pub ingress_ports: BTreeMap<u16, u16>,
     /// A message for each Service port that a local cluster cannot open on the host.
@@ -50,8 +50,7 @@ pub struct Report {
 /// The overall result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[deprecated(note = "Verdict=>Health")]
-pub enum Verdict {
+pub enum Health {
     /// Every check passed.
     Healthy,
     /// A check failed.
@@ -72,13 +71,12 @@ pub struct Problem {
     /// The suggested fix, with commands in backticks.
     pub remedy: String,
     /// Empty for a problem of the cluster as a whole.
-    pub objects: Vec<Reference>,
+    pub objects: Vec<ObjectRef>,
 }
 
 /// An object that a problem is about.
 #[derive(Debug, PartialEq, Eq, Serialize)]
-#[deprecated(note = "Reference=>ObjectRef")]
-pub struct Reference {
+pub struct ObjectRef {
     /// The plural, such as `pods`.
     pub resource: &'static str,
     /// `NAMESPACE/NAME`, or the name of a cluster-scoped object.
@@ -98,7 +96,7 @@ impl Problem {
         resource: &'static str,
         keys: impl IntoIterator<Item = impl Into<String>>,
     ) {
-        self.objects.extend(keys.into_iter().map(|key| Reference { resource, key: key.into() }));
+        self.objects.extend(keys.into_iter().map(|key| ObjectRef { resource, key: key.into() }));
     }
 }
 
@@ -110,13 +108,12 @@ impl fmt::Display for Problem {
 
 /// Ready and total counts of a set of machines.
 #[derive(Clone, Copy, Debug, Serialize)]
-#[deprecated(note = "Ready=>ReadyCount")]
-pub struct Ready {
+pub struct ReadyCount {
     pub ready: usize,
     pub total: usize,
 }
 
-impl FromIterator<bool> for Ready {
+impl FromIterator<bool> for ReadyCount {
     fn from_iter<I: IntoIterator<Item = bool>>(machines: I) -> Self {
         let add = |sum: Self, is_ready| Self {
             ready: sum.ready + usize::from(is_ready),
@@ -127,8 +124,7 @@ impl FromIterator<bool> for Ready {
 }
 
 #[derive(Debug, Serialize)]
-#[deprecated(note = "Pods=>PodCounts")]
-pub struct Pods {
+pub struct PodCounts {
     pub running: usize,
     pub failing: usize,
 }

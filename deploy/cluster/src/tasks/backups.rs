@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    backup::{Finished, Kind, Name, Status, Stored, create, schedule},
-    server::{Enrolled, Running},
+    backup::{FinishedBackup, Kind, Name, Status, StoredBackup, create, schedule},
+    server::{EnrolledServer, ServerContext},
     state::Phase,
 };
 
@@ -34,7 +34,7 @@ pub struct Backups {
 impl Backups {
     /// Creates the state and writes the generated backup secret, so that the operator can copy the
     /// secret before the first backup.
-    pub fn new(server: &Enrolled) -> Result<Self> {
+    pub fn new(server: &EnrolledServer) -> Result<Self> {
         server.generate_backup_secret()?;
         let status = Status {
             location: server.options.backups.location.to_string(),
@@ -69,7 +69,7 @@ impl Backups {
 
 /// Describes a failed manual backup or an overdue one. Called outside the backup task, which may be
 /// hung.
-pub fn unreported_problem(context: &Running) -> Option<String> {
+pub fn unreported_problem(context: &ServerContext) -> Option<String> {
     if context.problems.lock().get(TASK).is_some_and(|problems| !problems.is_empty()) {
         return None;
     }
@@ -83,11 +83,11 @@ pub fn unreported_problem(context: &Running) -> Option<String> {
     failure.or_else(|| overdue_problem(context))
 }
 
-fn retry_command(context: &Running) -> String {
+fn retry_command(context: &ServerContext) -> String {
     format!("`kontiki backup create --on {}`", context.server.name())
 }
 
-fn overdue_problem(context: &Running) -> Option<String> {
+fn overdue_problem(context: &ServerContext) -> Option<String> {
     let interval = context.server.options.backups.interval?;
     let status = context.backups.status();
     let last = status.last.map(|last| last.name.time);
@@ -102,13 +102,13 @@ fn overdue_problem(context: &Running) -> Option<String> {
     })
 }
 
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let mut backoff = BACKOFF.start();
     loop {
         take_requested_backup(&context).await;
         let delay = match sync(&context).await {
             Ok(delay) => {
-                context.report(TASK, Vec::new());
+                context.report_problems(TASK, Vec::new());
                 backoff.reset();
                 delay.min(SYNC_INTERVAL_MAX)
             }
@@ -118,7 +118,7 @@ pub async fn run(context: Arc<Running>) {
                         "fix the cause or change --backup-location, then run {}",
                         retry_command(&context)
                     );
-                    context.report(
+                    context.report_problems(
                         TASK,
                         vec![format!("scheduled backups are failing: {error:#}; {remedy}")],
                     );
@@ -131,7 +131,7 @@ pub async fn run(context: Arc<Running>) {
     }
 }
 
-async fn take_requested_backup(context: &Arc<Running>) {
+async fn take_requested_backup(context: &Arc<ServerContext>) {
     let Some(sequence) = context.backups.status().pending else { return };
     let take_manual = async {
         let stored = create::list(context).await?;
@@ -148,14 +148,15 @@ async fn take_requested_backup(context: &Arc<Running>) {
     *context.backups.failure.lock() = result.as_ref().err().map(|error| format!("{error:#}"));
     let mut status = context.backups.status.lock();
     status.pending = status.pending.filter(|latest| *latest != sequence);
-    status.finished = Some(Finished { sequence, result: result.into() });
+    status.finished = Some(FinishedBackup { sequence, result: result.into() });
 }
 
 /// Takes a scheduled backup if one is due, applies retention, and returns how long to wait.
-async fn sync(context: &Arc<Running>) -> Result<Duration> {
+async fn sync(context: &Arc<ServerContext>) -> Result<Duration> {
     let mut stored = create::list(context).await?;
     let current = context.server.backup_name(Kind::Scheduled)?;
-    context.backups.status.lock().last = schedule::own(&stored, &current).first().copied().cloned();
+    context.backups.status.lock().last =
+        schedule::server_backups(&stored, &current).first().copied().cloned();
     let Some(interval) = context.server.options.backups.interval else {
         return Ok(SYNC_INTERVAL_MAX);
     };
@@ -168,15 +169,16 @@ async fn sync(context: &Arc<Running>) -> Result<Duration> {
         }
         stored.push(take(context, current.clone()).await?);
     }
-    let expired = schedule::expired(&stored, &current, context.server.options.backups.retention);
+    let expired =
+        schedule::expired_backups(&stored, &current, context.server.options.backups.retention);
     create::delete(context, expired).await.context("the backup was taken, but old ones remain")?;
     // If backups take longer than the interval, the server still pauses between them.
     Ok(schedule::time_until_due(&stored, &context.server.backup_name(Kind::Scheduled)?, interval)
         .max(SYNC_INTERVAL_MIN))
 }
 
-async fn take(context: &Arc<Running>, name: Name) -> Result<Stored> {
-    let stored = create::take(context, name).await?;
+async fn take(context: &Arc<ServerContext>, name: Name) -> Result<StoredBackup> {
+    let stored = create::take_backup(context, name).await?;
     tracing::info!(
         location = %context.server.options.backups.location,
         name = %stored.name,

@@ -24,7 +24,8 @@ pub async fn run(pod_cidrs: String) {
     loop {
         for cidr in settings::cidrs(&pod_cidrs) {
             let program = if cidr.is_v6() { "ip6tables" } else { "iptables" };
-            let Err(error) = allow(program, &format!("{}/{}", cidr.network(), cidr.prefix())).await
+            let Err(error) =
+                allow(program, &format!("{}/{}", cidr.network(), cidr.prefix_len())).await
             else {
                 continue;
             };

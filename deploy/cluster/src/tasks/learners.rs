@@ -8,7 +8,7 @@ use std::{
 
 use kontiki_proto::kontiki::store::v1::change_membership_request::Change;
 
-use crate::server::Running;
+use crate::server::ServerContext;
 
 const INTERVAL: Duration = Duration::from_millis(200);
 /// The poll interval during a new learner's `FAST_PERIOD`, within which it usually catches up.
@@ -17,7 +17,7 @@ const FAST_PERIOD: Duration = Duration::from_secs(5);
 /// How long a learner may take to start. That includes receiving a snapshot of the whole store.
 const START_TIMEOUT: Duration = Duration::from_mins(30);
 
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let mut first_seen: HashMap<u64, Instant> = HashMap::new();
     loop {
         let has_new = first_seen.values().any(|seen| seen.elapsed() < FAST_PERIOD);

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::server::Running;
+use crate::server::ServerContext;
 
 const TASK: &str = "update a LoadBalancer Service";
 /// Interval of the periodic resync, which picks up a change of leader and retries failed updates.
@@ -38,7 +38,7 @@ const DEBOUNCE: Duration = Duration::from_millis(200);
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn watch<T: DeserializeOwned + Send + Sync + 'static>(
-    context: &Running,
+    context: &ServerContext,
     resource: ResourceKey,
     options: ReflectorOptions,
     changed: &Arc<Notify>,
@@ -54,7 +54,7 @@ fn watch<T: DeserializeOwned + Send + Sync + 'static>(
     )
 }
 
-pub async fn run(context: Arc<Running>, cancel: CancellationToken) {
+pub async fn run(context: Arc<ServerContext>, cancel: CancellationToken) {
     let changed = Arc::new(Notify::new());
     let routing_table = ReflectorOptions {
         namespace: records::NAMESPACE.to_owned(),
@@ -77,8 +77,9 @@ pub async fn run(context: Arc<Running>, cancel: CancellationToken) {
         options.store_peer_port,
         context.server.settings().api_port,
     ];
-    let reserved =
-        kontiki_node::agent::ports::with(tcp_ports.into_iter().chain(options.kubelet_port));
+    let reserved = kontiki_node::agent::ports::fixed_ports_with(
+        tcp_ports.into_iter().chain(options.kubelet_port),
+    );
     let mut planner = Planner::default();
     // A cancelled reflector ends the wait without a list.
     while !cancel.is_cancelled() {
@@ -105,7 +106,7 @@ pub async fn run(context: Arc<Running>, cancel: CancellationToken) {
 }
 
 async fn apply(
-    context: &Running,
+    context: &ServerContext,
     recorder: &Recorder,
     service: &Service,
     outcome: &Outcome,

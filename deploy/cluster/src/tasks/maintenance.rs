@@ -15,7 +15,7 @@ use crate::{
     protocol::Role,
     records::{self, NodeRecord},
     routes,
-    server::{Created, Running},
+    server::{CreatedCluster, ServerContext},
     state::{self, Phase},
     token,
 };
@@ -29,7 +29,7 @@ const CONTROL_PLANE_LABEL: &str = "node-role.kubernetes.io/control-plane";
 
 /// Signs new certificates when they are due, a rotation is requested, or the server list in the
 /// admin kubeconfig changes. Needs no quorum.
-pub async fn renew_certificates(context: Arc<Running>) {
+pub async fn renew_certificates(context: Arc<ServerContext>) {
     let server = &context.server;
     let mut kubeconfig_servers = server.server_urls();
     loop {
@@ -45,7 +45,7 @@ pub async fn renew_certificates(context: Arc<Running>) {
             let has_failed = renewed.is_err();
             context.report_result("renew the certificates", renewed);
             if has_failed {
-                kontiki_kubelet::metrics::renewal_failed();
+                kontiki_kubelet::metrics::count_renewal_failure();
                 sleep_with_jitter(RENEWAL_RETRY_DELAY).await;
             } else {
                 kubeconfig_servers = servers;
@@ -57,7 +57,7 @@ pub async fn renew_certificates(context: Arc<Running>) {
 }
 
 /// Keeps the voters' addresses in the state file, and gives them to the server's agent.
-pub async fn sync_server_list(context: Arc<Running>, agent: Option<Arc<HttpsTransport>>) {
+pub async fn sync_server_list(context: Arc<ServerContext>, agent: Option<Arc<HttpsTransport>>) {
     loop {
         let voters =
             routes::local_members(&context).into_iter().filter(|member| !member.is_learner);
@@ -78,7 +78,7 @@ pub async fn sync_server_list(context: Arc<Running>, agent: Option<Arc<HttpsTran
 
 /// Finishes the setup of a new cluster, polls for certificate rotation requests, and keeps the
 /// server's record and its Node's role label up to date.
-pub async fn publish(context: Arc<Running>, has_node: bool, on_created: fn(&Created)) {
+pub async fn publish(context: Arc<ServerContext>, has_node: bool, on_created: fn(&CreatedCluster)) {
     let mut published = None;
     let mut needs_label = has_node;
     loop {
@@ -87,7 +87,7 @@ pub async fn publish(context: Arc<Running>, has_node: bool, on_created: fn(&Crea
             if context.server.state.get().phase == Phase::Creating {
                 on_created(&finish_cluster_setup(&context).await?);
             }
-            *context.rotation.lock() = Some(records::rotation(&context.client).await?);
+            *context.rotation.lock() = Some(records::read_rotation_id(&context.client).await?);
             // Read the rotation ID before the expiry. The ID is saved only after the new
             // certificates, so it is never published with an outdated expiry.
             let rotation = context.server.state.get().rotation;
@@ -108,7 +108,7 @@ pub async fn publish(context: Arc<Running>, has_node: bool, on_created: fn(&Crea
 
 /// Creates the default StorageClass and the first tokens, and lets the built-in ingress serve
 /// Ingresses without a class. Runs only once, so that the operator can undo each.
-async fn finish_cluster_setup(context: &Running) -> Result<Created> {
+async fn finish_cluster_setup(context: &ServerContext) -> Result<CreatedCluster> {
     let class = default_storage_class();
     match context.client.create::<Value>(STORAGE_CLASSES, "", &class).await {
         Err(error) if !error.is_already_exists() => return Err(error.into()),
@@ -120,7 +120,7 @@ async fn finish_cluster_setup(context: &Running) -> Result<Created> {
     let ca = context.server.ca_certificate()?;
     let create =
         |role| operator::create_token(&context.client, &ca, role, Some(FIRST_TOKENS_TTL), None);
-    let created = Created {
+    let created = CreatedCluster {
         url: context.server.url(),
         server_token: create(Role::Server).await?,
         agent_token: create(Role::Agent).await?,
@@ -130,7 +130,7 @@ async fn finish_cluster_setup(context: &Running) -> Result<Created> {
     Ok(created)
 }
 
-async fn publish_record(context: &Running, rotation: &str, expires: Timestamp) -> Result<()> {
+async fn publish_record(context: &ServerContext, rotation: &str, expires: Timestamp) -> Result<()> {
     let state = context.server.state.get();
     let stored = records::get::<NodeRecord>(&context.client, &state.name).await?;
     let record = NodeRecord {
@@ -148,7 +148,7 @@ async fn publish_record(context: &Running, rotation: &str, expires: Timestamp) -
 
 /// Sets the role label, which a kubelet may not set itself. Returns false while the Node does not
 /// exist.
-async fn label_node(context: &Running) -> Result<bool> {
+async fn label_node(context: &ServerContext) -> Result<bool> {
     let patch = Patch::Merge(json!({ "metadata": { "labels": { CONTROL_PLANE_LABEL: "" } } }));
     match context.client.patch::<Value>(NODES, "", &context.server.name(), None, patch).await {
         Err(error) if error.is_not_found() => Ok(false),

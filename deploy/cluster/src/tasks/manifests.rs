@@ -18,7 +18,7 @@ use kontiki_node::sleep_with_jitter;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use crate::server::Running;
+use crate::server::ServerContext;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Unchanged files are applied again this often, which restores objects that were edited or
@@ -30,7 +30,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const QUERY: &str = "fieldManager=kontiki-manifests&force=true&fieldValidation=Strict";
 const TASK: &str = "apply the manifests";
 
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let directory = context.server.options.directory().join("manifests");
     let mut applied = BTreeMap::new();
     let mut next_apply_at = Instant::now();
@@ -51,7 +51,7 @@ pub async fn run(context: Arc<Running>) {
                 applied = files;
                 next_apply_at = Instant::now()
                     + if problems.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
-                context.report(TASK, problems);
+                context.report_problems(TASK, problems);
             }
         }
         sleep_with_jitter(SCAN_INTERVAL).await;

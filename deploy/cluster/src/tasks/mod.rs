@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     autoscaler, encryption,
-    server::{Created, Running, check_epoch},
+    server::{CreatedCluster, ServerContext, check_epoch},
 };
 
 /// Interval at which a server polls the others to detect a cluster reset.
@@ -32,10 +32,10 @@ const PRUNE_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Runs the tasks until `cancel`. Fails if the cluster was reset without this server.
 pub(super) async fn run(
-    context: Arc<Running>,
+    context: Arc<ServerContext>,
     api: Handle,
     agent: Option<Arc<HttpsTransport>>,
-    on_created: fn(&Created),
+    on_created: fn(&CreatedCluster),
     cancel: CancellationToken,
 ) -> Result<()> {
     let settings = context.server.settings();
@@ -80,14 +80,14 @@ pub(super) async fn run(
 
 /// Polls the other servers for a higher epoch. Polling continues even while this server has a
 /// leader, because former members may form a quorum among themselves.
-async fn watch_epoch(context: &Running) -> Result<()> {
+async fn watch_epoch(context: &ServerContext) -> Result<()> {
     loop {
         sleep_with_jitter(EPOCH_INTERVAL).await;
         check_epoch(&context.server).await?;
     }
 }
 
-async fn prune_expulsions(context: Arc<Running>) {
+async fn prune_expulsions(context: Arc<ServerContext>) {
     loop {
         sleep_with_jitter(PRUNE_INTERVAL).await;
         let result = if context.is_leader() {
@@ -99,14 +99,13 @@ async fn prune_expulsions(context: Arc<Running>) {
     }
 }
 
-impl Running {
+impl ServerContext {
     pub(super) fn is_leader(&self) -> bool {
         self.store.leadership().borrow().leader_id == Some(self.store.member_id())
     }
 
     /// Replaces a task's list of problems, which `kontiki status` shows, and logs each new problem.
-    #[deprecated(note = "report=>report_problems")]
-    pub(super) fn report(&self, task: &'static str, problems: Vec<String>) {
+    pub(super) fn report_problems(&self, task: &'static str, problems: Vec<String>) {
         let previous = self.problems.lock().insert(task, problems.clone()).unwrap_or_default();
         problems
             .iter()
@@ -115,7 +114,7 @@ impl Running {
     }
 
     fn report_result(&self, task: &'static str, result: Result<()>) {
-        self.report(
+        self.report_problems(
             task,
             result.err().map(|error| format!("cannot {task}: {error:#}")).into_iter().collect(),
         );

@@ -9,9 +9,9 @@ use kontiki_client::Patch;
 use kontiki_kubelet::network::routes::{CONFIG_MAP, MODE_KEY, Mode};
 use serde_json::{Value, json};
 
-use crate::{server::Running, state::Phase};
+use crate::{server::ServerContext, state::Phase};
 
-pub async fn sync(context: &Running) -> Result<()> {
+pub async fn sync(context: &ServerContext) -> Result<()> {
     let flag = context.server.options.pod_network;
     let state = context.server.state.get();
     if let Some(mode) = flag.or((state.phase == Phase::Creating).then_some(Mode::Vxlan)) {
@@ -21,14 +21,14 @@ pub async fn sync(context: &Running) -> Result<()> {
                  the flag"
             )
         });
-        context.report("apply --pod-network", conflict.into_iter().collect());
+        context.report_problems("apply --pod-network", conflict.into_iter().collect());
     }
     context.server.state.update(|state| state.pod_network = flag)
 }
 
 /// Stores `mode` if `overwrites` is set or the cluster is new. Returns the cluster's mode if it
 /// still differs.
-async fn write(context: &Running, mode: Mode, overwrites: bool) -> Result<Option<String>> {
+async fn write(context: &ServerContext, mode: Mode, overwrites: bool) -> Result<Option<String>> {
     let client = &context.client;
     let (namespace, name) = CONFIG_MAP;
     let desired = json!({

@@ -10,11 +10,11 @@ use kontiki_api::{
     revocation::{FILE, NAMESPACE, Revocation, Revocations, SECRET_PREFIX, SECRET_TYPE},
 };
 use kontiki_apiserver::storage::keys;
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_node::sleep_with_jitter;
 use kontiki_store::kv::Kv;
 
-use crate::{revocation::read_saved, server::Running};
+use crate::{revocation::read_saved, server::ServerContext};
 
 const TASK: &str = "sync the revocations";
 /// Minimum interval between two syncs, and the retry delay.
@@ -30,7 +30,7 @@ pub struct SyncState {
 }
 
 /// Gives the API server its first list, before its port opens. Needs no quorum.
-pub async fn load(context: &Running) -> Result<()> {
+pub async fn load(context: &ServerContext) -> Result<()> {
     let directory = context.server.options.directory();
     context.api.server().revocations.send_replace(read_saved(&directory)?);
     let has_leader = context.store.leadership().borrow().leader_id.is_some();
@@ -42,7 +42,7 @@ pub async fn load(context: &Running) -> Result<()> {
 }
 
 /// Syncs after each change of a Secret. Never returns.
-pub async fn run(context: Arc<Running>) {
+pub async fn run(context: Arc<ServerContext>) {
     let mut changes = context.api.server().storage.caches.changes_of(&[SECRETS]);
     // Until the cache has caught up with a quorum, it may be older than the saved list.
     while catch_up(&context).await.is_err() {
@@ -58,14 +58,14 @@ pub async fn run(context: Arc<Running>) {
 }
 
 /// Enforces all revocations that the cluster has acknowledged. Fails without a quorum.
-pub async fn catch_up(context: &Running) -> Result<()> {
+pub async fn catch_up(context: &ServerContext) -> Result<()> {
     context.api.server().storage.catch_up().await.map_err(|status| anyhow!(status.message))?;
     sync(context).await;
     Ok(())
 }
 
 /// Reports a failure to `kontiki status`, and returns whether the sync succeeded.
-async fn sync(context: &Running) -> bool {
+async fn sync(context: &ServerContext) -> bool {
     let mut synced = context.revocations.lock().await;
     let result = apply(context, &mut synced);
     let is_synced = result.is_ok();
@@ -73,10 +73,10 @@ async fn sync(context: &Running) -> bool {
     is_synced
 }
 
-fn apply(context: &Running, synced: &mut SyncState) -> Result<()> {
+fn apply(context: &ServerContext, synced: &mut SyncState) -> Result<()> {
     let api = context.api.server();
-    let cache = registry::of(&SECRETS)
-        .and_then(|secrets| api.storage.caches.of(secrets))
+    let cache = registry::find_by_key(&SECRETS)
+        .and_then(|secrets| api.storage.caches.get(secrets))
         .context("Secrets are not cached")?;
     let cache_version = Some(cache.version());
     if synced.cache_version == cache_version {
@@ -85,7 +85,7 @@ fn apply(context: &Running, synced: &mut SyncState) -> Result<()> {
     let secrets = cache.snapshot();
     let prefix = keys::object(cache.resource, NAMESPACE, SECRET_PREFIX);
     let records: Vec<_> = secrets
-        .under(&keys::collection(cache.resource, NAMESPACE))
+        .with_prefix(&keys::collection(cache.resource, NAMESPACE))
         .filter(|entry| entry.key.starts_with(&prefix))
         .collect();
     let record_revisions = Some(records.iter().map(|record| record.revision).collect::<Vec<_>>());
@@ -116,11 +116,11 @@ fn apply(context: &Running, synced: &mut SyncState) -> Result<()> {
 
 /// Replaces a revoked admin kubeconfig before the API rejects it. The list is enforced even if the
 /// files cannot be written.
-fn install(context: &Running, list: Revocations) -> Result<()> {
+fn install(context: &ServerContext, list: Revocations) -> Result<()> {
     let saved = write_atomically(
         &context.server.options.directory().join(FILE),
         &serde_json::to_vec(&list)?,
-        SECRET,
+        SECRET_FILE_MODE,
     );
     let renewed = context.server.replace_revoked_certificates(&list);
     context.api.server().revocations.send_if_modified(|current| {

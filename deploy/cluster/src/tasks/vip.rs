@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     routes,
-    server::Running,
+    server::ServerContext,
     vip_holder::{self, Holder},
 };
 
@@ -41,7 +41,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_RESULT_TTL: Duration = Duration::from_secs(10);
 
 /// Holds the VIP whenever this server leads and its API is ready; releases it after `cancel`.
-pub async fn run(context: &Running, api: &Handle, cancel: &CancellationToken) {
+pub async fn run(context: &ServerContext, api: &Handle, cancel: &CancellationToken) {
     let Some(vip) = context.server.settings().vip else { return };
     let (connection, netlink, _) = match rtnetlink::new_connection() {
         Ok(opened) => opened,
@@ -69,7 +69,7 @@ pub async fn run(context: &Running, api: &Handle, cancel: &CancellationToken) {
                 context.report_result(TASK, add_vip(&netlink, server_address, vip, announce).await);
                 held_ticks = held_ticks.wrapping_add(1);
             } else if std::mem::take(&mut held_ticks) > 0 {
-                context.report(TASK, Vec::new());
+                context.report_problems(TASK, Vec::new());
                 drop(remove_vip(&netlink, server_address, vip).await);
             }
         }
@@ -90,7 +90,7 @@ pub async fn run(context: &Running, api: &Handle, cancel: &CancellationToken) {
 /// Probes the VIP, and records in `last_available_at` when it was last free or held by this
 /// cluster.
 async fn watch_holder(
-    context: &Running,
+    context: &ServerContext,
     vip: Ipv4Addr,
     last_available_at: &Mutex<Option<Instant>>,
 ) {
@@ -110,18 +110,18 @@ async fn watch_holder(
                  server` another --control-plane-vip"
             )
         });
-        context.report("check the control-plane VIP", problem.into_iter().collect());
+        context.report_problems("check the control-plane VIP", problem.into_iter().collect());
         sleep_with_jitter(PROBE_INTERVAL).await;
     }
 }
 
-fn can_decrypt(context: &Running) -> bool {
+fn can_decrypt(context: &ServerContext) -> bool {
     health::unreadable_secrets(context.api.server()).is_none_or(|secrets| !secrets.is_majority)
 }
 
 /// If this server is the leader and cannot decrypt its Secrets, transfers the leadership, and with
 /// it the VIP, to a ready server.
-async fn yield_leadership(context: &Running) {
+async fn yield_leadership(context: &ServerContext) {
     loop {
         sleep_with_jitter(PROBE_INTERVAL / 2).await;
         for member in routes::local_members(context).into_iter().filter(|member| !member.is_learner)

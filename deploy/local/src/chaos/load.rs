@@ -28,8 +28,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Write {
     /// Time of the acknowledgement, relative to the start of the load.
-    #[deprecated(note = "at=>acknowledged_at")]
-    pub at: Duration,
+    pub acknowledged_at: Duration,
     /// Name of the object.
     pub name: String,
 }
@@ -100,8 +99,7 @@ impl Load {
 
     /// Time since the load started.
     #[must_use]
-    #[deprecated(note = "now=>elapsed")]
-    pub fn now(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.started_at.elapsed()
     }
 
@@ -113,9 +111,8 @@ impl Load {
 
     /// When the last write was acknowledged.
     #[must_use]
-    #[deprecated(note = "last_write=>last_write_time")]
-    pub fn last_write(&self) -> Duration {
-        self.results.lock().writes.last().map(|write| write.at).unwrap_or_default()
+    pub fn last_write_time(&self) -> Duration {
+        self.results.lock().writes.last().map(|write| write.acknowledged_at).unwrap_or_default()
     }
 }
 
@@ -147,7 +144,7 @@ async fn write_periodically(
             // Record only acknowledged writes: after an error or timeout, the object may or may not
             // exist.
             if let Ok(Ok(_)) = tokio::time::timeout(REQUEST_TIMEOUT, create).await {
-                results.lock().writes.push(Write { at: started_at.elapsed(), name });
+                results.lock().writes.push(Write { acknowledged_at: started_at.elapsed(), name });
             }
         });
     }
@@ -184,8 +181,7 @@ async fn probe_periodically(
 }
 
 /// Parses a probe URL, which must use plain HTTP and have a host.
-#[deprecated(note = "check_address=>parse_probe_url")]
-pub fn check_address(text: &str) -> Result<Uri> {
+pub fn parse_probe_url(text: &str) -> Result<Uri> {
     let uri: Uri = text.parse().with_context(|| format!("{text:?} is not a URL"))?;
     ensure!(
         uri.scheme_str() == Some("http") && uri.host().is_some(),
@@ -230,9 +226,9 @@ mod tests {
 
     #[test]
     fn probe_url_must_be_plain_http() {
-        assert!(check_address("http://127.0.0.1:30080/health").is_ok());
+        assert!(parse_probe_url("http://127.0.0.1:30080/health").is_ok());
         for wrong in ["https://a/", "127.0.0.1:80", "/path", ""] {
-            assert!(check_address(wrong).is_err(), "{wrong}");
+            assert!(parse_probe_url(wrong).is_err(), "{wrong}");
         }
     }
 

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     load::Load,
     scenario::{Fault, SCENARIOS, Step, schedule},
-    timeline::{self, Observed},
+    timeline::{self, Sample},
 };
 use crate::{
     faults::{self, Action},
@@ -60,9 +60,8 @@ pub struct Options {
 struct Run<'a> {
     cluster: &'a str,
     load: Load,
-    baseline: Observed,
-    #[deprecated(note = "last=>last_observation")]
-    last: Observed,
+    baseline: Sample,
+    last_observation: Sample,
     are_writes_stalled: bool,
     passed: bool,
     cancel: &'a CancellationToken,
@@ -100,7 +99,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
         cluster: &options.cluster,
         load,
         baseline,
-        last,
+        last_observation: last,
         are_writes_stalled: false,
         passed: true,
         cancel,
@@ -112,7 +111,7 @@ pub fn run(runtime: &Handle, options: &Options, cancel: &CancellationToken) -> R
     if steps.len() < scheduled_count {
         run.log("the nodes are simulated, so the network partitions are left out");
     }
-    let outcome = run.steps(steps).and_then(|()| run.verify(runtime, &client));
+    let outcome = run.run_steps(steps).and_then(|()| run.verify(runtime, &client));
     let passed = run.passed;
     drop(run);
     let cleanup = runtime.block_on(remove_namespace(&client));
@@ -167,7 +166,7 @@ impl Run<'_> {
         // Ignore a closed stdout: the run must finish so that it reverts its faults.
         drop(kontiki_host::output::line(format_args!(
             "{:7.1} s  {message}",
-            self.load.now().as_secs_f64()
+            self.load.elapsed().as_secs_f64()
         )));
     }
 
@@ -176,13 +175,11 @@ impl Run<'_> {
         self.log(&format!("FAILED: {message}"));
     }
 
-    #[deprecated(note = "act=>apply_action")]
-    fn act(&self, step: &Step, action: Action) -> Result<()> {
-        step.nodes.iter().try_for_each(|node| faults::act(self.cluster, node, action))
+    fn apply_action(&self, step: &Step, action: Action) -> Result<()> {
+        step.nodes.iter().try_for_each(|node| faults::apply(self.cluster, node, action))
     }
 
-    #[deprecated(note = "steps=>run_steps")]
-    fn steps(&mut self, steps: Vec<Step>) -> Result<()> {
+    fn run_steps(&mut self, steps: Vec<Step>) -> Result<()> {
         for step in steps {
             let deadline = Instant::now() + step.delay;
             while Instant::now() < deadline && !self.cancel.is_cancelled() {
@@ -193,17 +190,16 @@ impl Run<'_> {
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
             }
-            self.step(&step)?;
+            self.run_step(&step)?;
         }
         Ok(())
     }
 
-    #[deprecated(note = "step=>run_step")]
-    fn step(&mut self, step: &Step) -> Result<()> {
+    fn run_step(&mut self, step: &Step) -> Result<()> {
         self.log(&format!("{}: {}", step.nodes.join(", "), step.fault.description()));
-        let started_at = self.load.now();
-        let failed_before = self.failed();
-        let injected = self.act(step, step.fault.inject_action());
+        let started_at = self.load.elapsed();
+        let failed_before = self.failed_request_count();
+        let injected = self.apply_action(step, step.fault.inject_action());
         if let Some(undo) = step.fault.undo() {
             if injected.is_ok() {
                 self.poll_until(started_at + undo.delay);
@@ -212,13 +208,13 @@ impl Run<'_> {
             let reverted = step
                 .nodes
                 .iter()
-                .map(|node| faults::act(self.cluster, node, undo.action))
+                .map(|node| faults::apply(self.cluster, node, undo.action))
                 .collect::<Result<Vec<()>>>();
             injected.and(reverted.map(drop))?;
         } else {
             injected?;
         }
-        let reverted_at = self.load.now();
+        let reverted_at = self.load.elapsed();
         let Some(recovered_at) = self.wait_for_recovery()? else {
             self.fail(&format!(
                 "the cluster did not recover within {} s of the fault",
@@ -226,9 +222,12 @@ impl Run<'_> {
             ));
             return Ok(());
         };
-        let longest_gap =
-            timeline::longest_write_gap(&self.load.results().writes, started_at, self.load.now());
-        let failed = self.failed() - failed_before;
+        let longest_gap = timeline::longest_write_gap(
+            &self.load.results().writes,
+            started_at,
+            self.load.elapsed(),
+        );
+        let failed = self.failed_request_count() - failed_before;
         self.log(&format!(
             "recovered {:.1} s after the fault; longest gap between writes {:.1} s; {failed} \
              requests failed",
@@ -238,8 +237,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    #[deprecated(note = "failed=>failed_request_count")]
-    fn failed(&self) -> usize {
+    fn failed_request_count(&self) -> usize {
         self.load.results().probes.iter().map(|probe| probe.failures.len()).sum()
     }
 
@@ -247,11 +245,11 @@ impl Run<'_> {
     fn poll(&mut self) -> bool {
         // Observation can fail while a node is starting; the next poll retries.
         let Ok(observation) = status::sample(self.cluster) else { return false };
-        for line in timeline::changes(&self.last, &observation) {
+        for line in timeline::changes(&self.last_observation, &observation) {
             self.log(&format!("  {line}"));
         }
         let are_writes_stalled =
-            self.load.now().saturating_sub(self.load.last_write()) > WRITE_GAP_THRESHOLD;
+            self.load.elapsed().saturating_sub(self.load.last_write_time()) > WRITE_GAP_THRESHOLD;
         if are_writes_stalled != self.are_writes_stalled {
             self.log(if are_writes_stalled {
                 "  writes are not acknowledged"
@@ -260,12 +258,12 @@ impl Run<'_> {
             });
             self.are_writes_stalled = are_writes_stalled;
         }
-        self.last = observation;
-        !are_writes_stalled && timeline::has_recovered(&self.baseline, &self.last)
+        self.last_observation = observation;
+        !are_writes_stalled && timeline::has_recovered(&self.baseline, &self.last_observation)
     }
 
     fn poll_until(&mut self, deadline: Duration) {
-        while self.load.now() < deadline && !self.cancel.is_cancelled() {
+        while self.load.elapsed() < deadline && !self.cancel.is_cancelled() {
             self.poll();
             std::thread::sleep(POLL_INTERVAL);
         }
@@ -274,16 +272,18 @@ impl Run<'_> {
     /// Waits until the cluster has stayed recovered for `SETTLE_TIME`. Returns the time at which it
     /// recovered, or `None` on timeout.
     fn wait_for_recovery(&mut self) -> Result<Option<Duration>> {
-        let deadline = self.load.now() + RECOVERY_TIMEOUT;
+        let deadline = self.load.elapsed() + RECOVERY_TIMEOUT;
         let mut since = None;
-        while self.load.now() < deadline {
+        while self.load.elapsed() < deadline {
             if self.cancel.is_cancelled() {
                 bail!("interrupted");
             }
             let is_recovered = self.poll();
-            since = is_recovered.then(|| since.unwrap_or_else(|| self.load.now()));
+            since = is_recovered.then(|| since.unwrap_or_else(|| self.load.elapsed()));
             match since {
-                Some(since) if self.load.now() >= since + SETTLE_TIME => return Ok(Some(since)),
+                Some(since) if self.load.elapsed() >= since + SETTLE_TIME => {
+                    return Ok(Some(since));
+                }
                 _ => std::thread::sleep(POLL_INTERVAL),
             }
         }
@@ -305,7 +305,7 @@ impl Run<'_> {
             .collect();
         let lost = timeline::lost_writes(&results.writes, &stored);
         let longest_gap =
-            timeline::longest_write_gap(&results.writes, Duration::ZERO, self.load.now())
+            timeline::longest_write_gap(&results.writes, Duration::ZERO, self.load.elapsed())
                 .as_secs_f64();
         if let Some(first) = lost.first() {
             self.fail(&format!(

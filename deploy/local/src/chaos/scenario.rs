@@ -100,8 +100,7 @@ pub enum Target {
 pub struct Scenario {
     pub name: &'static str,
     /// A one-line description.
-    #[deprecated(note = "about=>description")]
-    pub about: &'static str,
+    pub description: &'static str,
     /// The faults to inject, in an order that the seed determines.
     pub faults: &'static [(Fault, Target)],
 }
@@ -110,7 +109,7 @@ pub struct Scenario {
 pub const SCENARIOS: [Scenario; 7] = [
     Scenario {
         name: "short",
-        about: "a crash, a power cut and a network partition of a server and of an agent, and a \
+        description: "a crash, a power cut and a network partition of a server and of an agent, and a \
                 pause of a server",
         faults: &[
             (Fault::Crash, Target::RandomServer),
@@ -124,32 +123,32 @@ pub const SCENARIOS: [Scenario; 7] = [
     },
     Scenario {
         name: "crashes",
-        about: "kill Kontiki's processes on each node in turn, including the leader",
+        description: "kill Kontiki's processes on each node in turn, including the leader",
         faults: &[(Fault::Crash, Target::EachServer), (Fault::Crash, Target::EachAgent)],
     },
     Scenario {
         name: "power-cuts",
-        about: "cut the power of each node in turn",
+        description: "cut the power of each node in turn",
         faults: &[(Fault::Kill, Target::EachServer), (Fault::Kill, Target::EachAgent)],
     },
     Scenario {
         name: "pauses",
-        about: "pause each node in turn",
+        description: "pause each node in turn",
         faults: &[(Fault::Pause, Target::EachServer), (Fault::Pause, Target::EachAgent)],
     },
     Scenario {
         name: "cuts",
-        about: "isolate each node from the network in turn",
+        description: "isolate each node from the network in turn",
         faults: &[(Fault::Isolate, Target::EachServer), (Fault::Isolate, Target::EachAgent)],
     },
     Scenario {
         name: "restarts",
-        about: "shut down gracefully and restart each node in turn, as in maintenance",
+        description: "shut down gracefully and restart each node in turn, as in maintenance",
         faults: &[(Fault::Stop, Target::EachServer), (Fault::Stop, Target::EachAgent)],
     },
     Scenario {
         name: "blackout",
-        about: "kill Kontiki's processes on all servers at once, and cut the power of all nodes \
+        description: "kill Kontiki's processes on all servers at once, and cut the power of all nodes \
                 at once",
         faults: &[(Fault::Crash, Target::AllServers), (Fault::Kill, Target::AllNodes)],
     },

@@ -3,33 +3,32 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use kontiki_cluster::status::{ApiState, Process};
+use kontiki_cluster::status::{ApiState, ProcessState};
 
 use super::load::{ProbeResults, Write};
-use crate::processes::Processes;
+use crate::processes::HostStatus;
 
 /// The state of a cluster at one moment.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Observed=>Sample")]
-pub struct Observed {
+pub struct Sample {
     /// The nodes' processes.
-    pub host: Processes,
+    pub host: HostStatus,
     /// Absent if no server responds.
     pub api: Option<ApiState>,
 }
 
-const fn describe(process: Process) -> &'static str {
+const fn describe(process: ProcessState) -> &'static str {
     match process {
-        Process::Running => "is running again",
-        Process::Stopped => "is stopped",
-        Process::Paused => "is paused",
-        Process::Down => "is not running",
+        ProcessState::Running => "is running again",
+        ProcessState::Stopped => "is stopped",
+        ProcessState::Paused => "is paused",
+        ProcessState::Down => "is not running",
     }
 }
 
 /// One line for each difference between two observations.
 #[must_use]
-pub fn changes(before: &Observed, current: &Observed) -> Vec<String> {
+pub fn changes(before: &Sample, current: &Sample) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &current.host.nodes {
         let Some(old) = before.host.nodes.iter().find(|old| old.name == node.name) else {
@@ -82,12 +81,10 @@ fn api_changes(before: &ApiState, current: &ApiState) -> Vec<String> {
 
 /// Whether the cluster, including its pods, is as healthy as before the fault.
 #[must_use]
-pub fn has_recovered(before: &Observed, current: &Observed) -> bool {
-    let all_running = current
-        .host
-        .nodes
-        .iter()
-        .all(|node| node.process == Process::Running && (node.api_ready || node.api.is_none()));
+pub fn has_recovered(before: &Sample, current: &Sample) -> bool {
+    let all_running = current.host.nodes.iter().all(|node| {
+        node.process == ProcessState::Running && (node.api_ready || node.api.is_none())
+    });
     let (Some(baseline_api), Some(api)) = (&before.api, &current.api) else { return false };
     let all_ready =
         baseline_api.nodes.iter().all(|(name, _)| api.nodes.contains(&(name.clone(), true)));
@@ -101,8 +98,10 @@ pub fn has_recovered(before: &Observed, current: &Observed) -> bool {
 /// The longest time between two acknowledgements from `started_at` to `ended_at`.
 #[must_use]
 pub fn longest_write_gap(writes: &[Write], started_at: Duration, ended_at: Duration) -> Duration {
-    let acknowledgements =
-        writes.iter().map(|write| write.at).filter(|time| (started_at..=ended_at).contains(time));
+    let acknowledgements = writes
+        .iter()
+        .map(|write| write.acknowledged_at)
+        .filter(|time| (started_at..=ended_at).contains(time));
     let mut times: Vec<Duration> = acknowledgements.chain([started_at, ended_at]).collect();
     times.sort_unstable();
     times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
@@ -138,11 +137,11 @@ mod tests {
     use crate::chaos::load::Failure;
     use crate::{processes::ObservedNode, spec::Role};
 
-    fn healthy() -> Observed {
+    fn healthy() -> Sample {
         let node_status = |name: &str, role| ObservedNode {
             name: name.into(),
             api: (role == Role::Server).then_some((Ipv4Addr::LOCALHOST, 6443).into()),
-            process: Process::Running,
+            process: ProcessState::Running,
             api_ready: role == Role::Server,
             cannot_decrypt: false,
         };
@@ -151,10 +150,10 @@ mod tests {
         let ready = |name: &str| (name.to_owned(), true);
         let api =
             ApiState { nodes: vec![ready("server-1"), ready("agent-1")], unready: 0, failing: 0 };
-        Observed { host: Processes { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
+        Sample { host: HostStatus { name: "dev".into(), supervised: true, nodes }, api: Some(api) }
     }
 
-    fn check(degrade: impl Fn(&mut Observed), lines: &[&str]) {
+    fn check(degrade: impl Fn(&mut Sample), lines: &[&str]) {
         let before = healthy();
         let mut current = healthy();
         degrade(&mut current);
@@ -167,7 +166,10 @@ mod tests {
         assert!(
             has_recovered(&healthy(), &healthy()) && changes(&healthy(), &healthy()).is_empty()
         );
-        check(|current| current.host.nodes[1].process = Process::Paused, &["agent-1 is paused"]);
+        check(
+            |current| current.host.nodes[1].process = ProcessState::Paused,
+            &["agent-1 is paused"],
+        );
         check(
             |current| current.host.nodes[0].api_ready = false,
             &["server-1: the API server is not ready"],
@@ -175,7 +177,7 @@ mod tests {
         check(|current| current.api = None, &["the API is unavailable"]);
         check(|current| current.host.supervised = false, &[]);
         let api = |change: fn(&mut ApiState)| {
-            move |current: &mut Observed| current.api.iter_mut().for_each(change)
+            move |current: &mut Sample| current.api.iter_mut().for_each(change)
         };
         check(api(|api| api.nodes[1].1 = false), &["agent-1 is NotReady"]);
         check(api(|api| api.unready = 2), &["2 pods are not ready"]);
@@ -184,8 +186,10 @@ mod tests {
 
     #[test]
     fn lost_writes_and_write_gaps_are_detected() {
-        let write =
-            |second: u64, name: &str| Write { at: Duration::from_secs(second), name: name.into() };
+        let write = |second: u64, name: &str| Write {
+            acknowledged_at: Duration::from_secs(second),
+            name: name.into(),
+        };
         let writes = [write(1, "a"), write(2, "b"), write(7, "c")];
         assert_eq!(
             lost_writes(&writes, &["a", "c", "unanswered"].map(str::to_owned).into()),

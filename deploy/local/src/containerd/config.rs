@@ -7,7 +7,7 @@ use kontiki_kubelet::{images::registries::containerd::quote, runtime::RegistryAu
 
 use super::{Programs, SOCKET, pause};
 use crate::{
-    forwarder::load_balancer::Range,
+    forwarder::load_balancer::LoadBalancerRange,
     spec::{CNI_BIN_DIRS, CNI_CONF_DIR, ClusterSpec},
 };
 
@@ -86,7 +86,7 @@ pub fn network_template(spec: &ClusterSpec) -> String {
     };
     let ranges = go_range("PodCIDRRanges", r#"[{"subnet": "{{$cidr}}"}]"#);
     let routes = go_range("Routes", r#"{"dst": "{{$cidr}}"}"#);
-    let load_balancers = Range { api_port: spec.port }.cidr();
+    let load_balancers = LoadBalancerRange { api_port: spec.port }.cidr();
     let dns = spec.cluster_dns();
     format!(
         r#"{{

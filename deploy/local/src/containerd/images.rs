@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, ensure};
 use kontiki_host::files::{create_directory, remove_if_exists};
-use kontiki_kubelet::images::{ImageRecord, Import, Imported, Source};
+use kontiki_kubelet::images::{ImageRecord, Import, ImportResult, Source};
 use kontiki_node::files::sync_file_system;
 use sha2::{Digest, Sha256};
 
@@ -56,7 +56,7 @@ pub fn import(
     spec: &ClusterSpec,
     import: &Import<'_>,
     source: Source<'_>,
-) -> Result<Imported> {
+) -> Result<ImportResult> {
     let staging = super::shared_directory(paths).join(format!("staging-{}", std::process::id()));
     create_directory(&staging)?;
     let imported = import.convert(source, &staging).map_err(Into::into).and_then(|imported| {

@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_host::files::{PUBLIC, SECRET, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, remove_if_exists, write_atomically};
 use kontiki_kubelet::images::{demo, registries::Registries};
 use nix::{
     mount::{MsFlags, mount},
@@ -63,7 +63,7 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Resul
     write_atomically(
         &images::directory(paths).join(pause::ARCHIVE),
         &pause::build_archive()?,
-        PUBLIC,
+        PUBLIC_FILE_MODE,
     )?;
     let demo = images::directory(paths).join(DEMO_ARCHIVE);
     if demo.exists() {
@@ -73,7 +73,7 @@ pub(super) fn provision(paths: &Paths, spec: &ClusterSpec, shim: &[u8]) -> Resul
     write_atomically(&program, shim, 0o755)?;
     let archive = demo::archive(&program).context("build the demo image")?;
     remove_if_exists(&program)?;
-    write_atomically(&demo, &archive, PUBLIC)
+    write_atomically(&demo, &archive, PUBLIC_FILE_MODE)
 }
 
 /// The host files that a node needs, opened before the node's init switches to the node's file
@@ -132,7 +132,7 @@ impl NodeSetup {
         write_atomically(
             Path::new(config::NETWORK_TEMPLATE),
             config::network_template(spec).as_bytes(),
-            PUBLIC,
+            PUBLIC_FILE_MODE,
         )
     }
 }
@@ -152,9 +152,9 @@ pub fn exec(paths: &Paths, node: &str) -> Result<()> {
     registries
         .files
         .iter()
-        .try_for_each(|(path, contents)| write_atomically(path, contents, SECRET))?;
+        .try_for_each(|(path, contents)| write_atomically(path, contents, SECRET_FILE_MODE))?;
     let text = config::render(&root(paths, node), &programs, &registries.credentials);
-    write_atomically(Path::new(config::FILE), text.as_bytes(), SECRET)?;
+    write_atomically(Path::new(config::FILE), text.as_bytes(), SECRET_FILE_MODE)?;
     // Clear the signal mask, or containers would inherit the signals that the init blocks.
     SigSet::empty().thread_set_mask().context("unblock signals")?;
     let mut command = kontiki_host::environment::command(&programs.containerd);

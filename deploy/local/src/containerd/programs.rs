@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use kontiki_host::environment;
-use kontiki_host::files::{PUBLIC, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
 use serde::{Deserialize, Serialize};
 
 use crate::{paths::Paths, spec::Mount};
@@ -101,7 +101,7 @@ impl Programs {
     }
 
     pub fn store(&self, paths: &Paths) -> Result<()> {
-        write_atomically(&programs_path(paths), &serde_json::to_vec_pretty(self)?, PUBLIC)
+        write_atomically(&programs_path(paths), &serde_json::to_vec_pretty(self)?, PUBLIC_FILE_MODE)
     }
 
     /// The programs that the last `kontiki up` found.
@@ -123,7 +123,7 @@ impl Programs {
             to: from.clone(),
             from,
             read_only: true,
-            receives_mounts: false,
+            propagates_from_host: false,
         };
         self.program_directories().into_iter().map(mount).collect()
     }

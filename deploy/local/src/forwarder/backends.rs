@@ -38,7 +38,7 @@ impl Backends {
         let addresses = |nodes: &[Node]| nodes.iter().map(|node| node.address).collect();
         let handover = servers
             .iter()
-            .filter_map(|node| Some((node.address, paths.handover(&node.name)?)))
+            .filter_map(|node| Some((node.address, paths.handover_socket(&node.name)?)))
             .collect();
         Self {
             nodes: addresses(&nodes),

@@ -101,7 +101,7 @@ pub(super) async fn listen(
     }
     loop {
         let desired = ingress_nodes.borrow_and_update().clone();
-        let service_ports = services.borrow_and_update().all.clone();
+        let service_ports = services.borrow_and_update().ports.clone();
         let is_free =
             |address: &SocketAddr| service_ports.iter().all(|port| port.address != *address);
         listeners.retain(|port, (address, _)| desired.contains_key(port) && is_free(address));

@@ -14,13 +14,12 @@ use super::services::Service;
 
 /// The cluster's range of LoadBalancer addresses.
 #[derive(Clone, Copy, Debug)]
-#[deprecated(note = "Range=>LoadBalancerRange")]
-pub struct Range {
+pub struct LoadBalancerRange {
     /// The cluster's API port on the host.
     pub api_port: u16,
 }
 
-impl Range {
+impl LoadBalancerRange {
     /// The range in CIDR notation. Nodes need it to route traffic from pods to these addresses.
     pub fn cidr(self) -> String {
         format!("{}/24", self.address(0))
@@ -84,7 +83,7 @@ mod tests {
 
     use super::*;
 
-    const RANGE: Range = Range { api_port: 6443 };
+    const RANGE: LoadBalancerRange = LoadBalancerRange { api_port: 6443 };
 
     fn service(
         name: &str,

@@ -77,8 +77,11 @@ impl Probe {
 
     async fn request(&self, server: SocketAddr, path: &str) -> Result<StatusCode> {
         let stream = TcpStream::connect(server).await?;
-        let stream =
-            self.connector.now().connect(ServerName::IpAddress(server.ip().into()), stream).await?;
+        let stream = self
+            .connector
+            .current()
+            .connect(ServerName::IpAddress(server.ip().into()), stream)
+            .await?;
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         let connection = tokio::spawn(connection);

@@ -57,7 +57,7 @@ pub(super) async fn listen(
 ) {
     let mut listening: BTreeMap<ForwardedPort, DropGuard> = BTreeMap::new();
     loop {
-        let mut desired = ports.borrow_and_update().all.clone();
+        let mut desired = ports.borrow_and_update().ports.clone();
         listening.retain(|port, _| desired.remove(port));
         let mut failures = Vec::new();
         for port in desired {

@@ -24,7 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    load_balancer::Range,
+    load_balancer::LoadBalancerRange,
     localhost::PortOwnerTracker,
     owners::{PortOwners, Request},
 };
@@ -177,8 +177,7 @@ impl ForwardedPort {
 /// The Service ports that are forwarded from the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForwardedPorts {
-    #[deprecated(note = "all=>ports")]
-    pub all: BTreeSet<ForwardedPort>,
+    pub ports: BTreeSet<ForwardedPort>,
     /// Node ports whose clients are spread over the nodes.
     pub round_robin: BTreeSet<u16>,
 }
@@ -187,7 +186,7 @@ impl ForwardedPorts {
     /// Adds each port of 127.0.0.1 on `addresses` too.
     fn publish_on(&mut self, addresses: &[IpAddr]) {
         let local: Vec<ForwardedPort> = self
-            .all
+            .ports
             .iter()
             .filter(|port| port.address.ip() == Ipv4Addr::LOCALHOST)
             .copied()
@@ -197,7 +196,7 @@ impl ForwardedPorts {
                 address: SocketAddr::new(*address, port.address.port()),
                 ..port
             };
-            self.all.extend(addresses.iter().map(on_address));
+            self.ports.extend(addresses.iter().map(on_address));
         }
     }
 }
@@ -227,7 +226,7 @@ pub(crate) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<Https
 pub async fn watch_services(
     paths: &Paths,
     client: Client,
-    range: Range,
+    range: LoadBalancerRange,
     public: &[IpAddr],
     ports_sender: watch::Sender<ForwardedPorts>,
     cancel: CancellationToken,
@@ -288,11 +287,11 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
 fn forwarded_ports(
     services: &[(ObjectKey, Arc<Service>)],
     owners: &PortOwners,
-    range: Range,
+    range: LoadBalancerRange,
 ) -> ForwardedPorts {
     let mut ports = ForwardedPorts::default();
     for (key, service) in services {
-        ports.all.extend(
+        ports.ports.extend(
             service.localhost_ports().filter(|port| owners.grants(port.request(&key.namespace))),
         );
         for NodePort { protocol, port, node_port } in service.spec.node_ports() {
@@ -301,7 +300,7 @@ fn forwarded_ports(
                 address: SocketAddr::from((address, port)),
                 node_port,
             };
-            ports.all.extend(range.assigned_addresses(service).map(on_address));
+            ports.ports.extend(range.assigned_addresses(service).map(on_address));
             if service.spec.is_round_robin() {
                 ports.round_robin.insert(node_port);
             }
@@ -321,7 +320,7 @@ mod tests {
         forwarded_ports(
             &[(ObjectKey::new("default", "web"), Arc::new(service))],
             &owners,
-            Range { api_port: 6443 },
+            LoadBalancerRange { api_port: 6443 },
         )
     }
 
@@ -339,7 +338,7 @@ mod tests {
             serde_json::from_value(json!({"spec": {"ports": ports}, "status": status})).unwrap();
         let forwarded = forwarded_ports_for(service);
         let actual: Vec<String> = forwarded
-            .all
+            .ports
             .iter()
             .map(|entry| format!("{:?} {} {}", entry.protocol, entry.address, entry.node_port))
             .collect();

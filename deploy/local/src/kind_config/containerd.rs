@@ -58,7 +58,7 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
             "plugins" => {
                 for (plugin, value) in report.fields(FIELD, value) {
                     if CRI_PLUGINS.contains(&plugin) {
-                        containerd.cri(value, report);
+                        containerd.translate_cri(value, report);
                     } else {
                         report.ignore(
                             &format!("{FIELD} plugins.{plugin}"),
@@ -129,12 +129,11 @@ impl Containerd {
         (!yaml::is_empty(&registries)).then_some(registries)
     }
 
-    #[deprecated(note = "cri=>translate_cri")]
-    fn cri(&mut self, plugin: &Value, report: &mut Report) {
+    fn translate_cri(&mut self, plugin: &Value, report: &mut Report) {
         for (name, value) in report.fields(FIELD, plugin) {
             let field = format!("{FIELD} {name}");
             match name {
-                "registry" => self.registry(value, report),
+                "registry" => self.translate_registry(value, report),
                 "containerd" => check_runtimes(&field, value, report),
                 "sandbox_image"
                 | "pinned_images"
@@ -159,8 +158,7 @@ impl Containerd {
         }
     }
 
-    #[deprecated(note = "registry=>translate_registry")]
-    fn registry(&mut self, registry: &Value, report: &mut Report) {
+    fn translate_registry(&mut self, registry: &Value, report: &mut Report) {
         for (name, value) in report.fields(FIELD, registry) {
             let field = format!("{FIELD} registry.{name}");
             if name == "config_path" {
@@ -172,10 +170,10 @@ impl Containerd {
                 // The keys of `auths` are URLs.
                 let host = host.rsplit("://").next().unwrap_or(host).trim_end_matches('/');
                 match name {
-                    "mirrors" => self.mirror(&field, host, entry, report),
+                    "mirrors" => self.translate_mirror(&field, host, entry, report),
                     "configs" => {
                         for (section, fields) in report.fields(&field, entry) {
-                            self.config(
+                            self.translate_config(
                                 &format!("{field}.{section}"),
                                 host,
                                 section,
@@ -184,15 +182,14 @@ impl Containerd {
                             );
                         }
                     }
-                    "auths" => self.config(&field, host, "auth", entry, report),
+                    "auths" => self.translate_config(&field, host, "auth", entry, report),
                     _ => report.reject_unknown(&field),
                 }
             }
         }
     }
 
-    #[deprecated(note = "mirror=>translate_mirror")]
-    fn mirror(&mut self, field: &str, host: &str, mirror: &Value, report: &mut Report) {
+    fn translate_mirror(&mut self, field: &str, host: &str, mirror: &Value, report: &mut Report) {
         for (name, value) in report.fields(field, mirror) {
             let field = format!("{field}.{name}");
             if name == "endpoint" {
@@ -205,8 +202,7 @@ impl Containerd {
         }
     }
 
-    #[deprecated(note = "config=>translate_config")]
-    fn config(
+    fn translate_config(
         &mut self,
         field: &str,
         host: &str,

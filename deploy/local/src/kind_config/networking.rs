@@ -165,7 +165,7 @@ pub fn validate(cluster: &KindCluster, report: &mut Report) {
 /// node; `None` if it can.
 fn node_cidr_error(pods: Cidr, mask: u8, nodes: u32) -> Option<String> {
     let (mask_max, bits_max) = if pods.is_v6() { (126, 16) } else { (30, 30) };
-    match mask.checked_sub(pods.prefix()) {
+    match mask.checked_sub(pods.prefix_len()) {
         _ if mask > mask_max => Some(format!("a /{mask} is too small for a node")),
         Some(bits) if bits > bits_max => {
             Some(format!("it has more than 2^{bits_max} ranges of size /{mask}"))
@@ -186,5 +186,5 @@ fn reserved_cidrs() -> impl Iterator<Item = (Cidr, &'static str)> {
 }
 
 fn overlap(left: Cidr, right: Cidr) -> bool {
-    left.place(right.network()).is_some() || right.place(left.network()).is_some()
+    left.offset_of(right.network()).is_some() || right.offset_of(left.network()).is_some()
 }

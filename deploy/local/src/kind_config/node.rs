@@ -88,7 +88,7 @@ fn translate_mount(mount: &ExtraMount, field: &str, report: &mut Report) -> Opti
         report.reject(&format!("{field}.propagation {propagation}"), reason);
     }
     let read_only = report.boolean(&format!("{field}.readOnly"), &mount.read_only);
-    Some(Mount { from, to, read_only, receives_mounts: propagation == "HostToContainer" })
+    Some(Mount { from, to, read_only, propagates_from_host: propagation == "HostToContainer" })
 }
 
 fn translate_port_mapping(port: &ExtraPort) -> Result<PortMapping> {
@@ -114,7 +114,7 @@ fn translate_port_mapping(port: &ExtraPort) -> Result<PortMapping> {
         "UDP" => true,
         other => bail!("protocol {other} is not forwarded; use TCP or UDP"),
     };
-    Ok(PortMapping { listen, host, node, udp, any_host_port: host == 0 })
+    Ok(PortMapping { listen, host_port: host, node_port: node, udp, any_host_port: host == 0 })
 }
 
 /// Rejects a host port that is mapped twice.
@@ -122,9 +122,9 @@ pub fn check_port_conflicts(nodes: &[NodeState], report: &mut Report) {
     let mut seen = BTreeSet::new();
     for port in nodes.iter().flat_map(|node| &node.extras.ports).filter(|port| !port.any_host_port)
     {
-        if !seen.insert((port.listen, port.host, port.udp)) {
+        if !seen.insert((port.listen, port.host_port, port.udp)) {
             report.reject(
-                &format!("extraPortMappings hostPort {}", port.host),
+                &format!("extraPortMappings hostPort {}", port.host_port),
                 "it is mapped twice; use another port for one",
             );
         }

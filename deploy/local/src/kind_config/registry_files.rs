@@ -127,7 +127,7 @@ impl Directory<'_> {
         let Some(file) =
             host_path(self.mounts, &self.path.join("hosts.toml")).filter(|file| file.exists())
         else {
-            return self.certificates(registries, report);
+            return self.translate_certificates(registries, report);
         };
         let field = file.display().to_string();
         let parse = |text: String| {
@@ -142,7 +142,9 @@ impl Directory<'_> {
         let mirrors = hosts_toml.remove("host");
         let mirrors = mirrors.as_ref().and_then(toml::Value::as_table).into_iter().flatten();
         let mut endpoints: Vec<String> = mirrors
-            .filter_map(|(url, fields)| self.host(&field, url, &json!(fields), registries, report))
+            .filter_map(|(url, fields)| {
+                self.translate_host(&field, url, &json!(fields), registries, report)
+            })
             .collect();
         let default_server = format!(
             "https://{}",
@@ -152,7 +154,7 @@ impl Directory<'_> {
             .remove("server")
             .and_then(|server| Some(server.as_str()?.to_owned()))
             .unwrap_or_else(|| default_server.clone());
-        let server = self.host(&field, &server, &json!(hosts_toml), registries, report);
+        let server = self.translate_host(&field, &server, &json!(hosts_toml), registries, report);
         endpoints.extend(server.filter(|server| {
             *server != default_server && *server != format!("https://{}", self.registry)
         }));
@@ -163,8 +165,7 @@ impl Directory<'_> {
 
     /// Adds the TLS settings of one host in `hosts.toml`. Returns the host's endpoint, or `None` if
     /// the host lacks the `pull` capability.
-    #[deprecated(note = "host=>translate_host")]
-    fn host(
+    fn translate_host(
         &self,
         file: &str,
         url: &str,
@@ -226,8 +227,7 @@ impl Directory<'_> {
 
     /// Reads TLS files in Docker's `certs.d` layout, which containerd falls back to if there is no
     /// `hosts.toml`.
-    #[deprecated(note = "certificates=>translate_certificates")]
-    fn certificates(&self, registries: &mut Value, report: &mut Report) {
+    fn translate_certificates(&self, registries: &mut Value, report: &mut Report) {
         let names = list_entries(&self.path, self.mounts);
         let field = self.path.display().to_string();
         for (extension, key) in [(".crt", "ca_file"), (".cert", "cert_file"), (".key", "key_file")]

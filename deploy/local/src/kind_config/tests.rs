@@ -48,19 +48,24 @@ nodes:
     let from = std::env::current_dir().unwrap().join("data");
     let extras = NodeExtras {
         labels: BTreeMap::from([("tier".into(), "front".into()), ("ready".into(), "true".into())]),
-        mounts: vec![Mount { from, to: "/data".into(), read_only: true, receives_mounts: true }],
+        mounts: vec![Mount {
+            from,
+            to: "/data".into(),
+            read_only: true,
+            propagates_from_host: true,
+        }],
         ports: vec![
             PortMapping {
                 listen: Ipv4Addr::LOCALHOST.into(),
-                host: 8080,
-                node: 30080,
+                host_port: 8080,
+                node_port: 30080,
                 udp: false,
                 any_host_port: false,
             },
             PortMapping {
                 listen: Ipv4Addr::UNSPECIFIED.into(),
-                host: 0,
-                node: 53,
+                host_port: 0,
+                node_port: 53,
                 udp: true,
                 any_host_port: true,
             },

@@ -57,7 +57,7 @@ impl Bind {
         &self,
         create_mount_point: impl FnOnce(&Path, bool) -> Result<()>,
     ) -> Result<()> {
-        let Mount { from, to, read_only, receives_mounts } = &self.mount;
+        let Mount { from, to, read_only, propagates_from_host: receives_mounts } = &self.mount;
         let attach = || {
             create_mount_point(to, self.source.is_directory)?;
             mount(

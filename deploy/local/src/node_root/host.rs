@@ -26,7 +26,7 @@ pub(super) fn enter(paths: &Paths, node: &str, mounts: &[Mount]) -> Result<()> {
         from: paths.node_etc(node).join("hosts"),
         to: "/etc/hosts".into(),
         read_only: false,
-        receives_mounts: false,
+        propagates_from_host: false,
     };
     let binds = [&hosts].into_iter().chain(mounts).map(Bind::open).collect::<Result<Vec<_>>>()?;
     binds.iter().try_for_each(|bind| {

@@ -49,7 +49,7 @@ pub(super) fn enter(
         from: paths.pod_logs(node),
         to: "/var/log".into(),
         read_only: false,
-        receives_mounts: false,
+        propagates_from_host: false,
     };
     create_directory(&logs.from)?;
     let mounts = [vec![logs], spec.extras(node).mounts].concat();

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_host::files::{PUBLIC, create_directory, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, create_directory, write_atomically};
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sys::stat::{Mode, umask},
@@ -107,7 +107,12 @@ pub(super) fn enter(
 }
 
 fn mount_at_same_path(path: &Path) -> Mount {
-    Mount { from: path.to_owned(), to: path.to_owned(), read_only: false, receives_mounts: false }
+    Mount {
+        from: path.to_owned(),
+        to: path.to_owned(),
+        read_only: false,
+        propagates_from_host: false,
+    }
 }
 
 /// The node's bind mounts, parents before children.
@@ -187,9 +192,9 @@ fn populate(files: &[(PathBuf, Vec<u8>)]) -> Result<()> {
         ("/etc/nsswitch.conf", "hosts: files dns\n"),
     ];
     for (path, contents) in defaults.into_iter().filter(|(path, _)| !Path::new(path).exists()) {
-        write_atomically(Path::new(path), contents.as_bytes(), PUBLIC)?;
+        write_atomically(Path::new(path), contents.as_bytes(), PUBLIC_FILE_MODE)?;
     }
-    files.iter().try_for_each(|(path, contents)| write_atomically(path, contents, PUBLIC))
+    files.iter().try_for_each(|(path, contents)| write_atomically(path, contents, PUBLIC_FILE_MODE))
 }
 
 /// An entry of [`SYSTEM_DIRECTORIES`], opened before `pivot_root`.

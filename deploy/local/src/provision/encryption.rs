@@ -7,7 +7,7 @@
 use std::{fs, path::PathBuf};
 
 use anyhow::Result;
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 
 use super::keys::ENCRYPTION;
 use crate::{
@@ -49,8 +49,8 @@ pub(crate) fn copy_from_servers(paths: &Paths, spec: &ClusterSpec) -> Result<()>
     if server_copies.all(|other| other == current)
         && fs::read(&host_file).is_ok_and(|text| text == synced || text == current)
     {
-        write_atomically(&host_file, &current, SECRET)?;
-        write_atomically(&paths.synced_encryption(), &current, SECRET)?;
+        write_atomically(&host_file, &current, SECRET_FILE_MODE)?;
+        write_atomically(&paths.synced_encryption(), &current, SECRET_FILE_MODE)?;
     }
     Ok(())
 }
@@ -62,7 +62,7 @@ pub(super) fn recover(paths: &Paths) -> Result<()> {
     fs::read(paths.synced_encryption())
         .ok()
         .filter(|_| !host_file.exists())
-        .map_or(Ok(()), |text| write_atomically(&host_file, &text, SECRET))
+        .map_or(Ok(()), |text| write_atomically(&host_file, &text, SECRET_FILE_MODE))
 }
 
 /// Writes `text`, the contents of `pki/encryption.yaml`, to every joined server if the user has
@@ -80,5 +80,5 @@ pub(super) fn copy_to_servers(
     let mut files = joined_files(paths, spec);
     files.retain(|file| is_edited || !file.exists());
     files.extend(is_edited.then(|| paths.synced_encryption()));
-    files.iter().try_for_each(|file| write_atomically(file, text.as_bytes(), SECRET))
+    files.iter().try_for_each(|file| write_atomically(file, text.as_bytes(), SECRET_FILE_MODE))
 }

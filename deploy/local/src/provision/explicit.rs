@@ -4,8 +4,8 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::Result;
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
-use kontiki_pki::Leaf;
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
+use kontiki_pki::LeafSubject;
 use serde_json::json;
 
 use super::{
@@ -21,16 +21,17 @@ use crate::{
 pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) -> Result<Identity> {
     let etc = paths.node_etc(&node.name);
     let node_addresses =
-        [spec.ip_family.on_link(node.address), vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]].concat();
+        [spec.ip_family.link_addresses(node.address), vec![IpAddr::V4(Ipv4Addr::LOCALHOST)]]
+            .concat();
     let names = [node.name.clone(), "localhost".to_owned()];
     let user = format!("system:node:{}", node.name);
-    let kubelet = Leaf {
+    let kubelet = LeafSubject {
         common_name: &user,
         organizations: &["system:nodes"],
         dns_names: &names,
         addresses: &node_addresses,
     };
-    ensure_certificate(&etc, "kubelet", &keys.cluster, &kubelet)?;
+    ensure_certificate(&etc, "kubelet", &keys.cluster_ca, &kubelet)?;
     let agent = settings::explicit_agent(
         paths,
         spec,
@@ -41,23 +42,23 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
     if node.role == Role::Agent {
         return Ok(Identity { agent, server: None });
     }
-    let kubelet_client = Leaf {
+    let kubelet_client = LeafSubject {
         common_name: "kube-apiserver-kubelet-client",
         organizations: &["system:masters"],
-        ..Leaf::default()
+        ..LeafSubject::default()
     };
-    ensure_certificate(&etc, "apiserver-kubelet-client", &keys.cluster, &kubelet_client)?;
+    ensure_certificate(&etc, "apiserver-kubelet-client", &keys.cluster_ca, &kubelet_client)?;
     ensure_certificate(
         &etc,
         "front-proxy-client",
-        &keys.front_proxy,
-        &Leaf { common_name: "front-proxy-client", ..Leaf::default() },
+        &keys.front_proxy_ca,
+        &LeafSubject { common_name: "front-proxy-client", ..LeafSubject::default() },
     )?;
     ensure_certificate(
         &etc,
         "store",
-        &keys.store,
-        &Leaf {
+        &keys.store_ca,
+        &LeafSubject {
             common_name: &node.name,
             organizations: &[],
             dns_names: &names,
@@ -65,19 +66,19 @@ pub fn provision(paths: &Paths, spec: &ClusterSpec, node: &Node, keys: &Keys) ->
         },
     )?;
     let (dns_names, addresses) = api_sans(spec, node, &node_addresses);
-    let serving = Leaf {
+    let serving = LeafSubject {
         common_name: "kube-apiserver",
         organizations: &[],
         dns_names: &dns_names,
         addresses: &addresses,
     };
-    ensure_certificate(&etc, "apiserver", &keys.cluster, &serving)?;
+    ensure_certificate(&etc, "apiserver", &keys.cluster_ca, &serving)?;
     for (name, contents, mode) in [
-        ("front-proxy-ca.crt", keys.front_proxy.certificate(), PUBLIC),
-        ("ca.key", keys.cluster.key(), SECRET),
-        ("store-ca.crt", keys.store.certificate(), PUBLIC),
-        ("service-account.key", &keys.service_account.private, SECRET),
-        ("service-account.pub", &keys.service_account.public, PUBLIC),
+        ("front-proxy-ca.crt", keys.front_proxy_ca.certificate(), PUBLIC_FILE_MODE),
+        ("ca.key", keys.cluster_ca.key(), SECRET_FILE_MODE),
+        ("store-ca.crt", keys.store_ca.certificate(), PUBLIC_FILE_MODE),
+        ("service-account.key", &keys.service_account.private, SECRET_FILE_MODE),
+        ("service-account.pub", &keys.service_account.public, PUBLIC_FILE_MODE),
     ] {
         write_atomically(&etc.join(name), contents.as_bytes(), mode)?;
     }

@@ -190,7 +190,7 @@ fn allocate_host_ports(spec: &mut ClusterSpec) -> Result<()> {
         };
         let (address, socket) =
             bound.with_context(|| format!("find a free port on {}", port.listen))?;
-        port.host = address.port();
+        port.host_port = address.port();
         sockets.push(socket);
     }
     Ok(())
@@ -209,7 +209,7 @@ mod tests {
                     [{extraPortMappings: [{containerPort: 80}]}]}";
         let resolved = |request| resolve(&paths, request, &RegistrySources::default());
         let spec = resolved(kind_config::parse(file).unwrap().request()).unwrap();
-        assert_ne!(spec.extras["server-1"].ports[0].host, 0);
+        assert_ne!(spec.extras["server-1"].ports[0].host_port, 0);
         assert!(!paths.root().exists());
         provision(&paths, &spec, None, &lock::acquire(&paths).unwrap()).unwrap();
         assert_eq!(resolved(kind_config::parse(file).unwrap().request()).unwrap(), spec);

@@ -1,7 +1,7 @@
 //! The identity settings of a node that creates or joins its cluster, as a real machine does.
 
 use anyhow::{Result, ensure};
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
 use serde_json::json;
 
 use super::{
@@ -74,19 +74,23 @@ fn seed_keys(paths: &Paths, server: &Node, keys: &Keys) -> Result<()> {
     write_atomically(
         &pki.join("service-account.key"),
         keys.service_account.private.as_bytes(),
-        SECRET,
+        SECRET_FILE_MODE,
     )?;
-    write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET)?;
+    write_atomically(&pki.join(ENCRYPTION), keys.encryption.as_bytes(), SECRET_FILE_MODE)?;
     // The cluster CA also serves as the node CA, so that a metrics scraper can verify kubelet
     // certificates with its ServiceAccount's `ca.crt`.
     for (name, ca) in [
-        ("store-ca", &keys.store),
-        ("front-proxy-ca", &keys.front_proxy),
-        ("node-ca", &keys.cluster),
-        ("ca", &keys.cluster),
+        ("store-ca", &keys.store_ca),
+        ("front-proxy-ca", &keys.front_proxy_ca),
+        ("node-ca", &keys.cluster_ca),
+        ("ca", &keys.cluster_ca),
     ] {
-        write_atomically(&pki.join(format!("{name}.crt")), ca.certificate().as_bytes(), PUBLIC)?;
-        write_atomically(&pki.join(format!("{name}.key")), ca.key().as_bytes(), SECRET)?;
+        write_atomically(
+            &pki.join(format!("{name}.crt")),
+            ca.certificate().as_bytes(),
+            PUBLIC_FILE_MODE,
+        )?;
+        write_atomically(&pki.join(format!("{name}.key")), ca.key().as_bytes(), SECRET_FILE_MODE)?;
     }
     Ok(())
 }

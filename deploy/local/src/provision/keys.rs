@@ -5,24 +5,21 @@ use std::{fs, path::Path};
 
 use anyhow::{Context, Result};
 use kontiki_cluster::revocation::{ADMIN_USER, SUPERVISOR_USER};
-use kontiki_host::files::{PUBLIC, SECRET, write_atomically};
-use kontiki_pki::{Authority, Leaf, Pair, service_account_key};
+use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
+use kontiki_pki::{CertificateAuthority, CertificateKeyPair, LeafSubject, service_account_key};
 
 /// Name of the file that configures encryption at rest.
 pub const ENCRYPTION: &str = "encryption.yaml";
 
 pub struct Keys {
-    #[deprecated(note = "cluster=>cluster_ca")]
-    pub cluster: Authority,
-    #[deprecated(note = "store=>store_ca")]
-    pub store: Authority,
+    pub cluster_ca: CertificateAuthority,
+    pub store_ca: CertificateAuthority,
     /// Signs the certificate with which servers pass a user's identity to aggregated API servers.
-    #[deprecated(note = "front_proxy=>front_proxy_ca")]
-    pub front_proxy: Authority,
+    pub front_proxy_ca: CertificateAuthority,
     pub service_account: ServiceAccountKeys,
     /// The contents of [`ENCRYPTION`].
     pub encryption: String,
-    pub administrator: Pair,
+    pub administrator: CertificateKeyPair,
 }
 
 /// The key pair for ServiceAccount tokens, as PEM.
@@ -33,29 +30,36 @@ pub struct ServiceAccountKeys {
 
 impl Keys {
     pub fn read_or_generate(pki: &Path) -> Result<Self> {
-        let cluster = Authority::read_or_generate(pki, "ca", "kubernetes")?;
-        let store = Authority::read_or_generate(pki, "store-ca", "kontiki-store")?;
+        let cluster = CertificateAuthority::read_or_generate(pki, "ca", "kubernetes")?;
+        let store = CertificateAuthority::read_or_generate(pki, "store-ca", "kontiki-store")?;
         ensure_certificate(
             pki,
             "store-client",
             &store,
-            &Leaf { common_name: "store-client", ..Leaf::default() },
+            &LeafSubject { common_name: "store-client", ..LeafSubject::default() },
         )?;
-        let administrator =
-            Leaf { common_name: ADMIN_USER, organizations: &["system:masters"], ..Leaf::default() };
+        let administrator = LeafSubject {
+            common_name: ADMIN_USER,
+            organizations: &["system:masters"],
+            ..LeafSubject::default()
+        };
         ensure_certificate(
             pki,
             "supervisor",
             &cluster,
-            &Leaf { common_name: SUPERVISOR_USER, ..administrator },
+            &LeafSubject { common_name: SUPERVISOR_USER, ..administrator },
         )?;
         Ok(Self {
             administrator: ensure_certificate(pki, "admin", &cluster, &administrator)?,
-            front_proxy: Authority::read_or_generate(pki, "front-proxy-ca", "front-proxy-ca")?,
+            front_proxy_ca: CertificateAuthority::read_or_generate(
+                pki,
+                "front-proxy-ca",
+                "front-proxy-ca",
+            )?,
             service_account: ensure_service_account_keys(pki)?,
             encryption: ensure_encryption_configuration(pki)?,
-            cluster,
-            store,
+            cluster_ca: cluster,
+            store_ca: store,
         })
     }
 }
@@ -65,8 +69,8 @@ fn ensure_service_account_keys(directory: &Path) -> Result<ServiceAccountKeys> {
     let public = directory.join("service-account.pub");
     if !private.exists() {
         let key = service_account_key()?;
-        write_atomically(&public, key.public_key.as_bytes(), PUBLIC)?;
-        write_atomically(&private, key.private_key.as_bytes(), SECRET)?;
+        write_atomically(&public, key.public_key.as_bytes(), PUBLIC_FILE_MODE)?;
+        write_atomically(&private, key.private_key.as_bytes(), SECRET_FILE_MODE)?;
     }
     let read =
         |path: &Path| fs::read_to_string(path).with_context(|| format!("read {}", path.display()));
@@ -79,7 +83,7 @@ fn ensure_encryption_configuration(directory: &Path) -> Result<String> {
     let path = directory.join(ENCRYPTION);
     if !path.exists() {
         let text = kontiki_pki::encryption_configuration()?;
-        write_atomically(&path, text.as_bytes(), SECRET)?;
+        write_atomically(&path, text.as_bytes(), SECRET_FILE_MODE)?;
     }
     fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
 }
@@ -88,11 +92,11 @@ fn ensure_encryption_configuration(directory: &Path) -> Result<String> {
 pub fn ensure_certificate(
     directory: &Path,
     name: &str,
-    ca: &Authority,
-    leaf: &Leaf<'_>,
-) -> Result<Pair> {
+    ca: &CertificateAuthority,
+    leaf: &LeafSubject<'_>,
+) -> Result<CertificateKeyPair> {
     if directory.join(format!("{name}.key")).exists() {
-        return Pair::read(directory, name);
+        return CertificateKeyPair::read(directory, name);
     }
     let pair = ca.sign(leaf)?;
     pair.write(directory, name)?;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_host::files::{SECRET, write_atomically};
+use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 use kontiki_kubelet::images::registries::Registries;
 use serde_json::{Value, json};
 
@@ -153,11 +153,11 @@ pub(super) fn provision(
     }
     let merged = merge(&kind, &flag)
         .with_context(|| format!("merge the registry settings for {}", file.display()))?;
-    write_atomically(&flag_file, &flag, SECRET)?;
+    write_atomically(&flag_file, &flag, SECRET_FILE_MODE)?;
     write(&file, merged.as_bytes())?;
     // Write the kind source last, so that after an interruption the next run still detects the
     // change.
-    write_atomically(&kind_file, &kind, SECRET)
+    write_atomically(&kind_file, &kind, SECRET_FILE_MODE)
 }
 
 /// Copies one node's registry settings to a new node: `registries.yaml`, its stored sources and the
@@ -176,7 +176,7 @@ pub(super) fn copy(from_etc: &Path, to_etc: &Path) -> Result<()> {
 
 /// Writes a file that the agent reads. It may hold passwords or a key.
 fn write(path: &Path, contents: &[u8]) -> Result<()> {
-    write_atomically(path, contents, SECRET)
+    write_atomically(path, contents, SECRET_FILE_MODE)
 }
 
 fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
@@ -228,7 +228,7 @@ mod tests {
             let kind = kind.map(|document| BTreeMap::from([("n".to_owned(), source(document))]));
             provision(&paths, "n", Some(&RegistrySources { kind, flag: flag.map(source) }))
                 .unwrap();
-            assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, SECRET);
+            assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, SECRET_FILE_MODE);
             serde_norway::from_slice(&fs::read(&file).unwrap()).unwrap()
         };
         let both =
@@ -260,7 +260,7 @@ mod tests {
     fn a_node_has_its_own_copy_of_tls_files() {
         let user = tempfile::tempdir().unwrap();
         let state = tempfile::tempdir().unwrap();
-        kontiki_pki::Authority::read_or_generate(user.path(), "ca", "registry").unwrap();
+        kontiki_pki::CertificateAuthority::read_or_generate(user.path(), "ca", "registry").unwrap();
         let file = user.path().join("registries.yaml");
         fs::write(&file, "configs: {a.test: {tls: {ca_file: ca.crt}}}").unwrap();
         let mut sources = RegistrySources::default();

@@ -11,11 +11,11 @@ use std::{
 
 use anyhow::{Context, Result};
 use kontiki_host::{
-    files::{PUBLIC, SECRET, write_atomically},
+    files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically},
     reload::{Stamp, stamps},
 };
 use kontiki_node::files::read_text;
-use kontiki_pki::{Authority, Leaf, Pair};
+use kontiki_pki::{CertificateAuthority, CertificateKeyPair, LeafSubject};
 use rcgen::{KeyPair, PublicKeyData};
 use x509_parser::pem::Pem;
 
@@ -71,7 +71,7 @@ pub(crate) fn sync(
     // the supervisor.
     *synced = current;
     let ca = read_text(&paths.pki().join("ca.crt"))?;
-    let admin = Pair::read(&paths.pki(), "admin")?;
+    let admin = CertificateKeyPair::read(&paths.pki(), "admin")?;
     kubeconfig::refresh(&kubeconfig::default_path()?, &spec.context(), &ca, &admin)
         .context("update the kubeconfig; run `kontiki up`")
 }
@@ -89,13 +89,13 @@ fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
         let pairs = sources.iter().filter_map(|source| {
             Some((
                 modification_time(&source.join(format!("{name}.crt"))),
-                Pair::read(source, name).ok()?,
+                CertificateKeyPair::read(source, name).ok()?,
             ))
         });
         let consistent = pairs.filter(|(_, pair)| key_matches_certificate(pair).unwrap_or(false));
         let Some((_, pair)) = consistent.max_by_key(|(time, _)| *time) else { continue };
         pair.write(pki, name)?;
-        let ca = Authority::read(pki, name)?;
+        let ca = CertificateAuthority::read(pki, name)?;
         for leaf in leaves.iter().filter(|leaf| pki.join(format!("{leaf}.key")).exists()) {
             reissue(pki, leaf, &ca)
                 .with_context(|| format!("reissue {leaf}.crt in {}", pki.display()))?;
@@ -111,9 +111,9 @@ fn copy(sources: &[PathBuf], pki: &Path) -> Result<()> {
         write_atomically(
             &pki.join("service-account.pub"),
             parsed.public_key_pem().as_bytes(),
-            PUBLIC,
+            PUBLIC_FILE_MODE,
         )?;
-        write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), key.as_bytes(), SECRET)?;
+        write_atomically(&pki.join(SERVICE_ACCOUNT_KEY), key.as_bytes(), SECRET_FILE_MODE)?;
     }
     Ok(())
 }
@@ -128,7 +128,7 @@ fn first_pem_block(bundle: &str) -> Result<Pem> {
 
 /// Whether the key belongs to the first certificate. It does not while only one of the two files
 /// has been replaced.
-fn key_matches_certificate(pair: &Pair) -> Result<bool> {
+fn key_matches_certificate(pair: &CertificateKeyPair) -> Result<bool> {
     let block = first_pem_block(&pair.certificate)?;
     let key = KeyPair::from_pem(&pair.key)?;
     let certificate = block.parse_x509()?;
@@ -137,8 +137,8 @@ fn key_matches_certificate(pair: &Pair) -> Result<bool> {
 
 /// Replaces a client certificate and its key unless `ca` has signed it. Keeps the subject and the
 /// validity period, on which a revocation depends.
-fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
-    let pair = Pair::read(pki, name)?;
+fn reissue(pki: &Path, name: &str, ca: &CertificateAuthority) -> Result<()> {
+    let pair = CertificateKeyPair::read(pki, name)?;
     let leaf_pem = first_pem_block(&pair.certificate)?;
     let ca_pem = first_pem_block(ca.certificate())?;
     let old = leaf_pem.parse_x509()?;
@@ -159,12 +159,12 @@ fn reissue(pki: &Path, name: &str, ca: &Authority) -> Result<()> {
         .iter_organization()
         .filter_map(|organization| organization.as_str().ok())
         .collect();
-    let leaf = Leaf { common_name, organizations: &organizations, ..Leaf::default() };
+    let leaf = LeafSubject { common_name, organizations: &organizations, ..LeafSubject::default() };
     let [start, end] = [old.validity().not_before, old.validity().not_after]
         .map(|time| SystemTime::from(time.to_datetime()));
     let key = KeyPair::generate()?;
     let certificate = ca.issue(&leaf, &key.public_key_pem(), start, end)?;
-    Pair { certificate, key: key.serialize_pem() }.write(pki, name)
+    CertificateKeyPair { certificate, key: key.serialize_pem() }.write(pki, name)
 }
 
 #[cfg(test)]
@@ -178,16 +178,16 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let [host, ahead, behind] =
             ["host", "ahead", "behind"].map(|name| directory.path().join(name));
-        let old = Keys::read_or_generate(&host).unwrap().cluster;
-        let new = Authority::generate("kubernetes").unwrap();
-        Pair::read(&host, "ca").unwrap().write(&behind, "ca").unwrap();
+        let old = Keys::read_or_generate(&host).unwrap().cluster_ca;
+        let new = CertificateAuthority::generate("kubernetes").unwrap();
+        CertificateKeyPair::read(&host, "ca").unwrap().write(&behind, "ca").unwrap();
         fs::File::open(behind.join("ca.crt"))
             .unwrap()
             .set_modified(SystemTime::UNIX_EPOCH)
             .unwrap();
-        let certificate = |name: &str| Pair::read(&host, name).unwrap().certificate;
+        let certificate = |name: &str| CertificateKeyPair::read(&host, name).unwrap().certificate;
         let stage = |bundle: &str, key: &str| {
-            Pair { certificate: bundle.to_owned(), key: key.to_owned() }
+            CertificateKeyPair { certificate: bundle.to_owned(), key: key.to_owned() }
                 .write(&ahead, "ca")
                 .unwrap();
             copy(&[ahead.clone(), behind.clone()], &host).unwrap();

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{encryption, registries};
 use crate::{
     addons, containerd, egress,
-    forwarder::load_balancer::Range,
+    forwarder::load_balancer::LoadBalancerRange,
     mode::Mode,
     paths::Paths,
     spec::{
@@ -68,7 +68,7 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
         "cluster-cidr": spec.pod_cidrs(),
         "cluster-domain": spec.settings.dns_domain,
     });
-    if let Some(socket) = paths.handover(&node.name) {
+    if let Some(socket) = paths.handover_socket(&node.name) {
         settings["handover-socket"] = json!(socket);
     }
     if spec.loopback.is_some() {
@@ -95,7 +95,7 @@ pub fn server(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -
 pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) -> Value {
     let etc = paths.node_etc(&node.name);
     let addresses: Vec<String> =
-        spec.ip_family.on_link(node.address).iter().map(IpAddr::to_string).collect();
+        spec.ip_family.link_addresses(node.address).iter().map(IpAddr::to_string).collect();
     let labels = spec.labels(node).into_iter().filter(|(key, _)| !addons::is_restricted_label(key));
     let mut labels: Vec<String> = labels.map(|(key, value)| format!("{key}={value}")).collect();
     if paths.mode() == Mode::Rootless {
@@ -111,7 +111,7 @@ pub fn agent(paths: &Paths, spec: &ClusterSpec, node: &Node, identity: Value) ->
         "register-with-taints": spec.taints(node).join(","),
         "cluster-dns": spec.cluster_dns(),
         "cluster-cidr": spec.pod_cidrs(),
-        "loopback-load-balancer-cidr": Range { api_port: spec.port }.cidr(),
+        "loopback-load-balancer-cidr": LoadBalancerRange { api_port: spec.port }.cidr(),
         "cluster-domain": spec.settings.dns_domain,
         "port": KUBELET_PORT,
         "resolv-conf": etc.join("resolv.conf"),

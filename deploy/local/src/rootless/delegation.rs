@@ -9,7 +9,7 @@ use std::{
 use anyhow::{Context, Result};
 use kontiki_host::files::create_directory;
 use kontiki_kubelet::mount_table::{self, MountInfo};
-use kontiki_node::preflight::Missing;
+use kontiki_node::preflight::MissingRequirement;
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
@@ -22,7 +22,7 @@ fn hierarchies() -> Vec<MountInfo> {
     let mut mounts = mount_table::read().unwrap_or_default();
     mounts.retain(|mount| {
         matches!(mount.fs_type.as_str(), "cgroup" | "cgroup2")
-            && mount.point.starts_with(MOUNT_POINT)
+            && mount.mount_point.starts_with(MOUNT_POINT)
     });
     mounts
 }
@@ -37,19 +37,19 @@ fn cgroup_directory(hierarchy: &MountInfo, cgroups: &str) -> Option<PathBuf> {
     };
     let mut entries = cgroups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let (_, path) = entries.find(|(controllers, _)| matches_hierarchy(controllers))?;
-    Some(hierarchy.point.join(Path::new(path).strip_prefix(&hierarchy.root).ok()?))
+    Some(hierarchy.mount_point.join(Path::new(path).strip_prefix(&hierarchy.root).ok()?))
 }
 
 /// A delegated cgroup, unless this process can create cgroups below its own in every hierarchy.
-pub(super) fn missing_requirement() -> Option<Missing> {
+pub(super) fn missing_requirement() -> Option<MissingRequirement> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let is_writable = |hierarchy: &MountInfo| {
         cgroup_directory(hierarchy, &cgroups)
             .is_some_and(|directory| access(&directory, AccessFlags::W_OK).is_ok())
     };
     let hierarchies = hierarchies();
-    (hierarchies.is_empty() || !hierarchies.iter().all(is_writable)).then(|| Missing {
-        what: "a cgroup that is delegated to this user".to_owned(),
+    (hierarchies.is_empty() || !hierarchies.iter().all(is_writable)).then(|| MissingRequirement {
+        description: "a cgroup that is delegated to this user".to_owned(),
         remedy: "with systemd and cgroup v2, log in as this user or run `sudo loginctl \
                  enable-linger $USER`; otherwise have root chown a cgroup in every hierarchy and \
                  move your shell into it"
@@ -63,7 +63,7 @@ pub(super) fn enter() -> Result<()> {
     let hierarchies = hierarchies();
     unshare(CloneFlags::CLONE_NEWCGROUP).context("create a cgroup namespace")?;
     mask_host_cgroups()?;
-    for MountInfo { point, fs_type, super_options, .. } in &hierarchies {
+    for MountInfo { mount_point: point, fs_type, super_options, .. } in &hierarchies {
         let is_remount_option = |option: &&str| {
             fs_type == "cgroup"
                 && !matches!(*option, "rw" | "ro")

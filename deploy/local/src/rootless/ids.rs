@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 
 use anyhow::{Context, Result, ensure};
 use kontiki_host::environment;
-use kontiki_node::preflight::{self, Missing};
+use kontiki_node::preflight::{self, MissingRequirement};
 use nix::unistd::{User, getegid, geteuid};
 
 /// The number of IDs that images use, up to `nobody`.
@@ -49,17 +49,18 @@ fn read_range(file: &str) -> Option<IdRange> {
     find_range(&fs::read_to_string(file).ok()?, &owners())
 }
 
-pub(super) fn missing_requirements() -> Vec<Missing> {
+pub(super) fn missing_requirements() -> Vec<MissingRequirement> {
     let mut missing = Vec::new();
     if ![UIDS, GIDS].iter().all(|kind| environment::has_program(kind.program)) {
         let remedy =
             "Debian and Ubuntu: apt-get install uidmap; RHEL: dnf install shadow-utils".to_owned();
-        missing.push(Missing { what: "the program newuidmap".to_owned(), remedy });
+        missing
+            .push(MissingRequirement { description: "the program newuidmap".to_owned(), remedy });
     }
     if [UIDS, GIDS].iter().any(|kind| read_range(kind.file).is_none()) {
         let user = owners().swap_remove(0);
-        missing.push(Missing {
-            what: format!(
+        missing.push(MissingRequirement {
+            description: format!(
                 "a range of 65536 subordinate IDs for {user} in /etc/subuid and /etc/subgid"
             ),
             remedy: format!(
@@ -73,7 +74,7 @@ pub(super) fn missing_requirements() -> Vec<Missing> {
 
 /// Writes the maps of the user namespace of the process `pid`.
 pub(super) fn write_id_maps(pid: u32) -> Result<()> {
-    preflight::report(&missing_requirements())?;
+    preflight::ensure_none_missing(&missing_requirements())?;
     for (IdKind { file, program }, host_id) in
         [(UIDS, geteuid().as_raw()), (GIDS, getegid().as_raw())]
     {

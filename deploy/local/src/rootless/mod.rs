@@ -19,7 +19,7 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use kontiki_host::output;
-use kontiki_node::preflight::Missing;
+use kontiki_node::preflight::MissingRequirement;
 use nix::{
     sched::{CloneFlags, setns, unshare},
     unistd::{User, pause, setsid},
@@ -33,11 +33,11 @@ use crate::{
 const CREATED: &str = "created";
 
 /// What this machine lacks for a rootless cluster.
-pub fn missing_requirements(paths: &Paths) -> Vec<Missing> {
+pub fn missing_requirements(paths: &Paths) -> Vec<MissingRequirement> {
     let mut missing = ids::missing_requirements();
     if let Err(error) = NewNamespace::start() {
-        missing.push(Missing {
-            what: format!("permission to create a user namespace: {error:#}"),
+        missing.push(MissingRequirement {
+            description: format!("permission to create a user namespace: {error:#}"),
             remedy: namespace_remedy(),
         });
     }
@@ -180,8 +180,7 @@ pub(crate) fn start_holder(paths: &Paths) -> Result<()> {
 }
 
 /// `kontiki hold-namespaces`: waits until `kontiki down` kills the cluster's cgroup.
-#[deprecated(note = "hold=>hold_namespaces")]
-pub fn hold(cluster: &str) -> Result<()> {
+pub fn hold_namespaces(cluster: &str) -> Result<()> {
     let paths = Paths::new(cluster)?;
     setsid().context("leave the supervisor's session")?;
     Cgroup::cluster(&paths).child("namespaces").enter()?;

@@ -9,7 +9,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
-use kontiki_pki::{Authority, Leaf};
+use kontiki_pki::{CertificateAuthority, LeafSubject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio::{net::TcpListener, task::JoinSet};
 use tokio_rustls::TlsAcceptor;
@@ -58,9 +58,12 @@ fn respond(request: &Request<Incoming>, node: &str) -> Response<Full<Bytes>> {
 }
 
 fn acceptor(paths: &Paths, node: &Node) -> Result<TlsAcceptor> {
-    let leaf =
-        Leaf { common_name: &node.name, addresses: &[node.address.into()], ..Leaf::default() };
-    let pair = Authority::read(&paths.pki(), "ca")?.sign(&leaf)?;
+    let leaf = LeafSubject {
+        common_name: &node.name,
+        addresses: &[node.address.into()],
+        ..LeafSubject::default()
+    };
+    let pair = CertificateAuthority::read(&paths.pki(), "ca")?.sign(&leaf)?;
     let chain = vec![CertificateDer::from_pem_slice(pair.certificate.as_bytes())?];
     let key = PrivateKeyDer::from_pem_slice(pair.key.as_bytes())?;
     Ok(Arc::new(

@@ -10,7 +10,7 @@ use kontiki_api::{
 };
 use kontiki_client::{Client, Error, Patch, https::HttpsTransport};
 use kontiki_node::sleep_with_jitter;
-use kontiki_simulated::node::{self as simulated, Machine};
+use kontiki_simulated::node::{self as simulated, NodeDetails};
 use serde_json::{Value, json};
 
 use super::now;
@@ -99,7 +99,7 @@ fn manifest(spec: &ClusterSpec, node: &Node) -> Value {
         Some(json!({"key": key, "value": value, "effect": effect}))
     };
     let taints: Vec<Value> = spec.taints(node).iter().filter_map(taint).collect();
-    let machine = Machine {
+    let machine = NodeDetails {
         name: &node.name,
         address: &node.address.to_string(),
         id: &format!("{:032x}", rand::random::<u128>()),

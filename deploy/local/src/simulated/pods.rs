@@ -18,7 +18,7 @@ use kontiki_client::{
     reflector::{Reflector, ReflectorOptions},
 };
 use kontiki_node::sleep_with_jitter;
-use kontiki_simulated::pod::{self as simulated, Container, Facts, Stage};
+use kontiki_simulated::pod::{self as simulated, Container, PodDetails, Stage};
 use serde_json::Value;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -129,8 +129,9 @@ impl Addresses {
             return Some(address.to_owned());
         }
         let used: BTreeSet<&String> = self.0.values().collect();
-        let mut candidates =
-            (2..255).filter_map(|offset| cidr.address(offset)).map(|address| address.to_string());
+        let mut candidates = (2..255)
+            .filter_map(|offset| cidr.address_at(offset))
+            .map(|address| address.to_string());
         let free = candidates.find(|address| !used.contains(address))?;
         self.0.insert(meta::uid(pod).to_owned(), free.clone());
         Some(free)
@@ -153,7 +154,7 @@ async fn advance(
         return client.delete(PODS, namespace, meta::name(pod), &options).await;
     }
     let now = now();
-    let facts = Facts {
+    let facts = PodDetails {
         uid: meta::uid(pod),
         host_ip: &node.address.to_string(),
         pod_ip: address,

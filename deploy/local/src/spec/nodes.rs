@@ -198,7 +198,7 @@ mod tests {
             from: "/host".into(),
             to: to.into(),
             read_only,
-            receives_mounts: false,
+            propagates_from_host: false,
         };
         let policy = mount("/etc/policy", false);
         let certificates = mount("/certs", true);

@@ -57,7 +57,7 @@ impl Request {
         for (node, extras) in &mut extras {
             for (port, stored) in extras.ports.iter_mut().zip(base.extras(node).ports) {
                 if port.any_host_port && stored.any_host_port {
-                    port.host = stored.host;
+                    port.host_port = stored.host_port;
                 }
             }
         }
@@ -153,8 +153,8 @@ impl ClusterSpec {
                 "--ip-family",
                 if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned(),
             ),
-            ("podSubnet", self.ip_family.networks(pod_cidr, pod_cidr_v6)),
-            ("serviceSubnet", self.ip_family.networks(service_cidr, service_cidr_v6)),
+            ("podSubnet", self.ip_family.join_cidrs(pod_cidr, pod_cidr_v6)),
+            ("serviceSubnet", self.ip_family.join_cidrs(service_cidr, service_cidr_v6)),
             ("disableDefaultCNI", self.settings.disable_default_cni.to_string()),
             ("the Service proxy", state(self.settings.disable_service_proxy)),
             ("the cluster DNS", state(self.settings.disable_cluster_dns)),

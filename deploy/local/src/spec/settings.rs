@@ -66,7 +66,7 @@ impl Settings {
     /// The address at `offset` in the IPv4 Service CIDR, if the CIDR is large enough.
     #[must_use]
     pub fn service_address(&self, offset: u128) -> Option<Ipv4Addr> {
-        match Cidr::parse(&self.service_cidr)?.address(offset)? {
+        match Cidr::parse(&self.service_cidr)?.address_at(offset)? {
             IpAddr::V4(address) => Some(address),
             IpAddr::V6(_) => None,
         }

@@ -19,9 +19,9 @@ fn node_addresses_are_unique() {
 #[test]
 fn ipv4_and_ipv6_link_addresses_share_the_host_part() {
     let address = Ipv4Addr::new(10, 89, 0, 101);
-    assert_eq!(IpFamily::Ipv4.on_link(address), [IpAddr::V4(address)]);
+    assert_eq!(IpFamily::Ipv4.link_addresses(address), [IpAddr::V4(address)]);
     assert_eq!(
-        IpFamily::Dual.on_link(address),
+        IpFamily::Dual.link_addresses(address),
         [IpAddr::V4(address), "fd00:10:89::65".parse().unwrap()]
     );
 }

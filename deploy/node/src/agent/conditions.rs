@@ -13,7 +13,7 @@ use kontiki_client::{Client, Patch};
 use kontiki_kubelet::{health::NodeHealth, network::routes};
 use kontiki_proxy::{
     endpoints::Family,
-    failures::{Failures, Part},
+    failures::{Component, Failures},
 };
 use serde_json::{Value, json};
 use tokio::{sync::watch, time::Instant};
@@ -90,7 +90,7 @@ impl Reporter {
                 .network
                 .current()
                 .into_iter()
-                .find(|(part, _)| *part == Part::Base(Family::V4));
+                .find(|(part, _)| *part == Part::BaseRules(Family::V4));
             let base =
                 base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
             let pod_network_error = self
@@ -129,22 +129,24 @@ impl Reporter {
 
     fn messages(&self) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
-            Part::Base(_)
-            | Part::Rejected(_)
-            | Part::Services(_)
-            | Part::PortLedger
-            | Part::Sockets => (SERVICES, error),
-            Part::Policies => (POLICIES, error),
-            Part::Detector => (DETECTOR, error),
-            Part::Ingress => (INGRESS, error),
-            Part::DnsServer => (DNS, error),
-            Part::DnsConfiguration => (DNS_CONFIGURATION, error),
+            Part::BaseRules(_)
+            | Part::RejectedServices(_)
+            | Component::Services(_)
+            | Component::PortLedger
+            | Part::ListeningSockets => (SERVICES, error),
+            Component::Policies => (POLICIES, error),
+            Component::Detector => (DETECTOR, error),
+            Component::Ingress => (INGRESS, error),
+            Component::DnsServer => (DNS, error),
+            Component::DnsConfiguration => (DNS_CONFIGURATION, error),
         });
         let renewal =
             self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
-        let disk =
-            self.directories.iter().find_map(|directory| Some((DISK, disk::shortage(directory)?)));
-        let apparmor = kontiki_kubelet::apparmor::failure().map(|error| (APPARMOR, error));
+        let disk = self
+            .directories
+            .iter()
+            .find_map(|directory| Some((DISK, disk::describe_shortage(directory)?)));
+        let apparmor = kontiki_kubelet::apparmor::load_failure().map(|error| (APPARMOR, error));
         let path_failure =
             self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));
         let revocations =

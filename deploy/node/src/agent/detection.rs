@@ -11,14 +11,14 @@ use anyhow::{Context, Result};
 use kontiki_api::resources::NODES;
 use kontiki_backoff::Exponential;
 use kontiki_client::{Client, Patch, https::HttpsTransport};
-use kontiki_controllers::failover::{REPORT, Report};
+use kontiki_controllers::failover::{REPORT_ANNOTATION, Report};
 use kontiki_kubelet::network::routes::{
     self,
     probe::{Outcome, Targets},
     publish,
 };
 use kontiki_proxy::{
-    detector::{self, Members, Saved, Unreachable, Verdicts},
+    detector::{self, Members, Persisted, UnreachableNodes, Verdicts},
     failures::Failures,
 };
 use serde_json::{Value, json};
@@ -30,10 +30,9 @@ use crate::sleep_with_jitter;
 
 /// The file in an agent's run directory that lists, under `names`, the nodes to which it sends no
 /// new connections.
-#[deprecated(note = "AVOIDED_FILE=>UNREACHABLE_NODES_FILE")]
-pub const AVOIDED_FILE: &str = "unreachable.json";
+pub const UNREACHABLE_NODES_FILE: &str = "unreachable.json";
 /// Names of the failure detector's state files in the run directory.
-pub const FILES: [&str; 2] = [STATE_FILE, AVOIDED_FILE];
+pub const FILES: [&str; 2] = [STATE_FILE, UNREACHABLE_NODES_FILE];
 const STATE_FILE: &str = "detector.json";
 /// How long an unreachable node stays avoided after its Node was deleted. Its pods are
 /// garbage-collected within 80 s.
@@ -56,7 +55,7 @@ pub(super) struct FailureDetection {
     pub has_pods: watch::Receiver<bool>,
     pub failures: Failures,
     /// Publishes the unreachable nodes to the proxy.
-    pub unreachable: watch::Sender<Arc<Unreachable>>,
+    pub unreachable: watch::Sender<Arc<UnreachableNodes>>,
 }
 
 impl FailureDetection {
@@ -75,12 +74,13 @@ impl FailureDetection {
         detector::run(detector).context("start the failure detector")?;
         // Restore the saved set of unreachable nodes, because the proxy writes its rules before the
         // detector's first tick.
-        let mut avoided = Saved::<Unreachable>::read(&options.run_dir.join(AVOIDED_FILE));
+        let mut avoided =
+            Persisted::<UnreachableNodes>::load(&options.run_dir.join(UNREACHABLE_NODES_FILE));
         if options.disabled.failure_detection {
-            avoided.set(Unreachable::default());
+            avoided.set(UnreachableNodes::default());
         }
         self.transport.disconnect_from(&avoided.addresses);
-        self.unreachable.send_replace(Arc::new(Unreachable::clone(&avoided)));
+        self.unreachable.send_replace(Arc::new(UnreachableNodes::clone(&avoided)));
         let report = watch::Sender::new((!options.disabled.failure_detection).then(Report::new));
         let reporter =
             send_reports(self.client.clone(), options.node_name.clone(), report.subscribe());
@@ -94,7 +94,7 @@ impl FailureDetection {
     /// `report`. `report` holds `None` if failure detection is disabled.
     async fn forward(
         self,
-        mut avoided: Saved<Unreachable>,
+        mut avoided: Persisted<UnreachableNodes>,
         members: watch::Sender<Option<Members>>,
         mut verdicts: watch::Receiver<Option<Verdicts>>,
         report: watch::Sender<Option<Report>>,
@@ -106,14 +106,17 @@ impl FailureDetection {
             if let Some(targets) = &*targets.borrow() {
                 let peers = targets.peers.keys().copied().collect();
                 let mtu = targets.mtu.unwrap_or(MTU_MIN) as usize;
-                publish(&members, Some(Members { own: targets.own, peers, mtu }));
+                publish(
+                    &members,
+                    Some(Members { self_address: targets.local_address, peers, mtu }),
+                );
                 if let Some(verdicts) = current.as_ref().filter(|_| report.borrow().is_some()) {
                     deleted = deleted_nodes(targets, &avoided, &deleted, Instant::now());
                     self.avoid(unreachable_nodes(targets, verdicts, &deleted), &mut avoided);
                     publish(&report, Some(build_report(targets, verdicts)));
                 }
             }
-            if let Some(Verdicts { echo, failed_paths, .. }) = current {
+            if let Some(Verdicts { is_icmp_working: echo, failed_paths, .. }) = current {
                 publish(&self.pod_network.outcome, Outcome { echo: Some(echo), failed_paths });
             }
             tokio::select! {
@@ -124,7 +127,7 @@ impl FailureDetection {
         }
     }
 
-    fn avoid(&self, nodes: Unreachable, avoided: &mut Saved<Unreachable>) {
+    fn avoid(&self, nodes: UnreachableNodes, avoided: &mut Persisted<UnreachableNodes>) {
         for node in nodes.names.difference(&avoided.names) {
             tracing::warn!(node, "node is unreachable; avoiding its endpoints");
         }
@@ -144,7 +147,7 @@ type DeletedNodes = BTreeMap<String, Instant>;
 
 fn deleted_nodes(
     targets: &Targets,
-    avoided: &Unreachable,
+    avoided: &UnreachableNodes,
     previous: &DeletedNodes,
     now: Instant,
 ) -> DeletedNodes {
@@ -160,9 +163,9 @@ fn unreachable_nodes(
     targets: &Targets,
     verdicts: &Verdicts,
     deleted: &DeletedNodes,
-) -> Unreachable {
+) -> UnreachableNodes {
     let nodes = || verdicts.unreachable.iter().filter_map(|address| targets.peers.get(address));
-    Unreachable {
+    UnreachableNodes {
         names: nodes().map(|node| &node.name).chain(deleted.keys()).cloned().collect(),
         addresses: nodes().flat_map(|node| node.addresses.clone()).collect(),
     }
@@ -187,7 +190,8 @@ async fn send_reports(client: Client, node: String, mut report: watch::Receiver<
     let mut backoff = REPORT_BACKOFF.start();
     loop {
         let text = report.borrow_and_update().as_ref().map(|report| json!(report).to_string());
-        let patch = Patch::Merge(json!({ "metadata": { "annotations": { REPORT: text } } }));
+        let patch =
+            Patch::Merge(json!({ "metadata": { "annotations": { REPORT_ANNOTATION: text } } }));
         let sent = tokio::time::timeout(
             REPORT_TIMEOUT,
             client.patch::<Value>(NODES, "", &node, None, patch),

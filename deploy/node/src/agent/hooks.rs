@@ -8,14 +8,14 @@ use kontiki_proxy::{conntrack, endpoints::Family, policies::Policies, ports::Por
 
 /// Returns a hook that delays a pod's start until the rules of the NetworkPolicies that select it
 /// are installed. The hook does nothing if policies are not enforced.
-pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isolate {
+pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::NetworkPolicyHook {
     let Some(policies) = policies else { return Arc::new(|_, _| Box::pin(async { true })) };
     Arc::new(move |pod, addresses| {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         // A static pod must start even without an API server, so it uses the last known policies.
         let has_policies = policies.is_listed() || model::is_static(pod);
         if has_policies
-            && !policies.concern(namespace, &pod.metadata.labels.clone().unwrap_or_default())
+            && !policies.selects_pod(namespace, &pod.metadata.labels.clone().unwrap_or_default())
         {
             return Box::pin(async { true });
         }
@@ -40,7 +40,7 @@ pub(super) fn isolate(policies: Option<Arc<Policies>>) -> kontiki_kubelet::Isola
 }
 
 /// Returns a hook that keeps a pod from starting while one of its host ports has another owner.
-pub(super) fn admit_ports(ports: Arc<Ports>) -> kontiki_kubelet::AdmitPorts {
+pub(super) fn admit_ports(ports: Arc<Ports>) -> kontiki_kubelet::HostPortHook {
     Arc::new(move |pod| {
         if !model::ports(pod).any(|port| {
             model::host_network(pod) || port.host_port.is_some_and(|number| number != 0)
@@ -68,10 +68,10 @@ pub(super) fn flush_conntrack(node_ips: Vec<IpAddr>) -> embedded::FlushConntrack
         let ports: Vec<_> = udp_ports
             .map(|(pod, port)| (port.address, port.host_port, (*pod, port.pod_port)))
             .collect();
-        let frontends = conntrack::of_host_ports(&node_ips, &ports);
+        let frontends = conntrack::host_port_frontends(&node_ips, &ports);
         let has_family = |family| {
             frontends.keys().any(|(_, address, _)| {
-                address.is_some_and(|address| Family::of(&address) == family)
+                address.is_some_and(|address| Family::from_address(&address) == family)
             })
         };
         for family in [Family::V4, Family::V6].into_iter().filter(|family| has_family(*family)) {

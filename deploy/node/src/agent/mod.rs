@@ -30,14 +30,14 @@ use kontiki_kubelet::{
     network::{load_balancers::LoopbackRange, resolv_conf::ResolvConf, routes},
     runtime::embedded,
 };
-pub use kontiki_proxy::reserved::Reserved;
+pub use kontiki_proxy::reserved::ReservedPorts;
 use kontiki_proxy::{dns::SocketHolder, failures::Failures, policies::Policies};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use self::{
     certificate_rotation::warn_if_rotation_is_ignored,
-    detection::AVOIDED_FILE,
+    detection::UNREACHABLE_NODES_FILE,
     options::{Disabled, Options},
     runtime::endpoint_file,
 };
@@ -107,8 +107,8 @@ pub async fn run_with(
         std::fs::create_dir_all(directory)
             .with_context(|| format!("create {}", directory.display()))?;
     }
-    files::restrict(&options.data_dir);
-    files::restrict(&checkpoints);
+    files::restrict_to_owner(&options.data_dir);
+    files::restrict_to_owner(&checkpoints);
     let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
     let failures = Failures::default();
     let unreachable = watch::Sender::default();
@@ -116,7 +116,7 @@ pub async fn run_with(
         client: client.clone(),
         transport,
         pod_network: pod_network.clone(),
-        has_pods: health.has_pods.subscribe(),
+        has_pods: health.pods_synced.subscribe(),
         failures: failures.clone(),
         unreachable: unreachable.clone(),
     };
@@ -134,7 +134,7 @@ pub async fn run_with(
         read_text(&resolv_conf.unwrap_or_else(|| "/etc/resolv.conf".into())).unwrap_or_default();
     let upstream = kontiki_proxy::dns::resolvers(&resolv_conf, options.cluster_dns);
     let policies = (!options.disabled.network_policy).then(|| {
-        Policies::follow(
+        Policies::start(
             &client,
             &options.node_name,
             &options.node_ips,
@@ -177,7 +177,7 @@ pub async fn run_with(
         capacity,
         cluster_dns: pod_nameservers(&configuration, options.cluster_dns),
         cluster_domain: options.cluster_domain.clone(),
-        isolate: hooks::isolate(policies.clone()),
+        wait_for_network_policies: hooks::isolate(policies.clone()),
         admit_ports: hooks::admit_ports(Arc::clone(&port_owners)),
         listen: (wildcard_address(&options.node_ips), options.port).into(),
         certificate: Arc::new(move || certificate.now()),
@@ -188,7 +188,7 @@ pub async fn run_with(
         flags: options.flags,
         image_credentials: Arc::new(image_credentials),
         configuration: Arc::new(configuration),
-        machine_stops: machine_shutdown,
+        node_shutdown: machine_shutdown,
         shutdown_socket: options.run_dir.join(kontiki_kubelet::shutdown::control::SOCKET),
     };
     let proxy = kontiki_proxy::Options {
@@ -257,7 +257,7 @@ async fn run_components(
             // The kubelet is polled first and opens its port before its first await. Readiness does
             // not wait for an API server, so that an unavailable server cannot block the machine's
             // boot.
-            crate::systemd::ready();
+            crate::systemd::notify_ready();
             anyhow::Ok(())
         },
     );
@@ -380,7 +380,7 @@ async fn start_embedded_runtime(
         hierarchies,
         cluster_dns: options.cluster_dns,
         load_balancers: options.loopback_load_balancers,
-        forget: hooks::flush_conntrack(options.node_ips.clone()),
+        flush_conntrack: hooks::flush_conntrack(options.node_ips.clone()),
         node_addresses: options.node_ips.clone(),
         pod_ranges: pod_network.ranges.subscribe(),
         pod_mtu: pod_network.mtu.subscribe(),

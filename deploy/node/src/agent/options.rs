@@ -11,7 +11,7 @@ use kontiki_kubelet::{
     runtime::cri::Endpoint,
 };
 
-use crate::files::Pair;
+use crate::files::CertKeyPaths;
 
 /// The built-in network components that are switched off.
 #[derive(Clone, Copy, Debug, Default)]
@@ -38,7 +38,7 @@ pub struct Options {
     /// Whether a cloud controller manager initializes the Node and maintains its addresses.
     pub has_cloud_provider: bool,
     /// The control plane's VIP and additional ports, if known. No Service may capture them.
-    pub reserved: kontiki_proxy::reserved::Reserved,
+    pub reserved: kontiki_proxy::reserved::ReservedPorts,
     /// URLs of the API servers.
     pub servers: Vec<String>,
     /// Directory for images, containers and volumes.
@@ -55,7 +55,7 @@ pub struct Options {
     /// The cluster's CA certificate.
     pub ca: PathBuf,
     /// The node's client and serving certificate; reloaded when it changes.
-    pub certificate: Pair,
+    pub certificate: CertKeyPaths,
     /// Labels that the node registers with.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node registers with, as key, value and effect.

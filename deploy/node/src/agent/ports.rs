@@ -1,7 +1,7 @@
 //! The ports that Kontiki listens on, which no Service may take.
 
 use kontiki_kubelet::network::routes::Mode;
-use kontiki_proxy::reserved::{Port, Reserved};
+use kontiki_proxy::reserved::{Port, ReservedPorts};
 
 use super::{HEALTH_PORT, Options};
 use crate::server::{CONTROLLERS_PORT, SCHEDULER_PORT};
@@ -13,8 +13,7 @@ const AGENT_PORTS: [u16; 3] = [10250, 10249, 10256];
 const STORE_PORTS: [u16; 2] = [2379, 2380];
 
 /// Returns Kontiki's fixed TCP and UDP ports plus the given TCP ports.
-#[deprecated(note = "with=>fixed_ports_with")]
-pub fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
+pub fn fixed_ports_with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
     let tcp = tcp.into_iter().chain(AGENT_PORTS).chain(STORE_PORTS).chain([
         HEALTH_PORT,
         CONTROLLERS_PORT,
@@ -25,13 +24,13 @@ pub fn with(tcp: impl IntoIterator<Item = u16>) -> Vec<Port> {
     tcp.map(|port| ("TCP", port)).chain(udp.map(|port| ("UDP", port))).collect()
 }
 
-pub(super) fn reserved(options: &Options) -> Reserved {
+pub(super) fn reserved(options: &Options) -> ReservedPorts {
     let mut reserved = options.reserved.clone();
     // Take the API port from the first URL, because the last URL may point to a load balancer on a
     // common port such as 443.
     let api_port =
         options.servers.first().and_then(|url| url.parse::<http::Uri>().ok()?.port_u16());
-    reserved.ports.extend(with(api_port.into_iter().chain([options.port])));
+    reserved.ports.extend(fixed_ports_with(api_port.into_iter().chain([options.port])));
     reserved.servers.extend(&options.node_ips);
     reserved
 }

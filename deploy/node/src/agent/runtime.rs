@@ -72,7 +72,7 @@ pub(super) fn check(options: &Options, configuration: &Configuration) -> Result<
 /// no writable layer.
 pub(super) fn check_file_system(options: &Options, configuration: &Configuration) -> Result<()> {
     let needs_layers = configuration.runtime_endpoint.is_none() && !options.enable_process_runtime;
-    crate::preflight::report(
+    crate::preflight::ensure_none_missing(
         crate::preflight::missing_file_system(&options.data_dir)
             .filter(|_| needs_layers)
             .as_slice(),
@@ -129,7 +129,7 @@ pub(super) async fn start(
             hierarchies,
             pod_network,
             recorder,
-            configuration.pulls_max,
+            configuration.max_parallel_image_pulls,
         );
         return embedded.await.map(Runtime::new);
     };
@@ -163,7 +163,7 @@ pub(super) async fn start(
         data: options.data_dir.clone(),
         pod_ranges: pod_network.ranges.subscribe(),
         load_balancers,
-        pulls_max: configuration.pulls_max,
+        pulls_max: configuration.max_parallel_image_pulls,
     };
     Ok(Runtime::new(cri::Cri::start(options).await))
 }

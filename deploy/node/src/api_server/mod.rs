@@ -15,7 +15,7 @@ use kontiki_apiserver::{
     audit,
     auth::{
         FrontProxy,
-        certificate::{CaFiles, ReloadingTls, Serving, SniCertificate, SniResolver},
+        certificate::{CaFiles, ReloadingTls, ServingOptions, SniCertificate, SniResolver},
         keys::Keys,
         signer::Signer,
     },
@@ -34,7 +34,7 @@ pub use self::options::{
     Audit, AuditPolicy, EncryptionConfigFile, FrontProxyOptions, Options, Signing,
 };
 use crate::{
-    files::{Pair, read, reloading_certificate},
+    files::{CertKeyPaths, read, reloading_certificate},
     systemd,
 };
 
@@ -54,8 +54,7 @@ pub async fn run(
 }
 
 /// An API server whose files have been read.
-#[deprecated(note = "Prepared=>PreparedApiServer")]
-pub(crate) struct Prepared {
+pub(crate) struct PreparedApiServer {
     options: Options,
     tls: Arc<ReloadingTls>,
     /// `None` with an external signer.
@@ -65,7 +64,7 @@ pub(crate) struct Prepared {
     policy: Option<audit::Policy>,
 }
 
-fn client_cert_resolver(pair: &Pair) -> Result<Arc<dyn ResolvesClientCert>> {
+fn client_cert_resolver(pair: &CertKeyPaths) -> Result<Arc<dyn ResolvesClientCert>> {
     Ok(reloading_certificate(pair)?)
 }
 
@@ -79,27 +78,29 @@ async fn external_keys(
 ) -> Result<Keys> {
     let signer = Arc::new(Signer::new(socket));
     let signer_max = signer
-        .begin(metrics)
+        .initialize(metrics)
         .await
         .map_err(anyhow::Error::msg)
         .context("while setting up external-jwt-signer")?;
-    let configured_max = settings.token_life_max;
+    let configured_max = settings.token_lifetime_max;
     if configured_max > signer_max {
         anyhow::bail!(
             "service-account-max-token-expiration cannot be set longer than the token expiration \
              supported by service-account-signing-endpoint: {configured_max:?} > {signer_max:?}"
         );
     }
-    settings.token_life_max = if configured_max.is_zero() { signer_max } else { configured_max };
-    settings.extended_token_life = settings.extended_token_life.map(|life| life.min(signer_max));
-    tokio::spawn(Arc::clone(&signer).follow(cancel.clone()));
-    Ok(Keys::of_signer(signer))
+    settings.token_lifetime_max =
+        if configured_max.is_zero() { signer_max } else { configured_max };
+    settings.extended_token_lifetime =
+        settings.extended_token_lifetime.map(|life| life.min(signer_max));
+    tokio::spawn(Arc::clone(&signer).refresh_keys(cancel.clone()));
+    Ok(Keys::from_signer(signer))
 }
 
 impl Options {
-    pub(crate) fn prepare(self) -> Result<Prepared> {
+    pub(crate) fn prepare(self) -> Result<PreparedApiServer> {
         let keys = match &self.signing {
-            Signing::Local { key, others: verification_keys } => {
+            Signing::Local { key, verification_keys } => {
                 Some(signing_keys::load(key.clone(), verification_keys.clone())?)
             }
             Signing::External(_) => None,
@@ -109,7 +110,7 @@ impl Options {
             self.front_proxy.as_ref().map(|FrontProxyOptions { ca, allowed_names, headers }| {
                 let ca_pem = String::from_utf8(read(ca)?).context("front-proxy CA")?;
                 anyhow::Ok(Arc::new(FrontProxy {
-                    authority: ca_pem,
+                    ca_bundle: ca_pem,
                     allowed_names: allowed_names.clone(),
                     headers: headers.clone(),
                 }))
@@ -123,21 +124,21 @@ impl Options {
             })
         });
         let resolver = SniResolver {
-            usual: reloading_certificate(&self.certificate)?,
-            others: sni_certificates.collect::<Result<_>>()?,
+            default: reloading_certificate(&self.certificate)?,
+            named: sni_certificates.collect::<Result<_>>()?,
         };
         let proxies =
             self.front_proxy.as_ref().map(|proxy| proxy.ca.clone()).zip(front_proxy.clone());
-        let ca_files = CaFiles { users: self.client_ca.clone(), front_proxy: proxies };
+        let ca_files = CaFiles { client_ca: self.client_ca.clone(), front_proxy: proxies };
         let only_tls13 = self.settings.only_tls13;
         let cipher_suites = self.settings.cipher_suites.clone();
         let tls = ReloadingTls::new(
             ca_files,
-            Serving { resolver: Arc::new(resolver), only_tls13, cipher_suites },
+            ServingOptions { resolver: Arc::new(resolver), only_tls13, cipher_suites },
         )
         .context("configure the API server's TLS")?;
         let trust = Trust {
-            client_authority: String::from_utf8(client_ca_pem).context("client CA")?,
+            client_ca: String::from_utf8(client_ca_pem).context("client CA")?,
             identity: self.proxy_client.as_ref().map(client_cert_resolver).transpose()?,
             front_proxy,
         };
@@ -146,7 +147,7 @@ impl Options {
         let kubelet = match &self.kubelet_ca {
             Some(path) => KubeletClient::with_ca_file(path.clone(), client_certificate)
                 .with_context(|| format!("read {}", path.display()))?,
-            None => KubeletClient::new(outbound::tls::Trust::Anyone, client_certificate)
+            None => KubeletClient::new(outbound::tls::Trust::Insecure, client_certificate)
                 .map_err(anyhow::Error::msg)?,
         };
         let policy = |audit: &Audit| match &audit.policy {
@@ -155,18 +156,18 @@ impl Options {
             AuditPolicy::BuiltIn(policy) => Ok(policy.clone()),
         };
         let policy = self.audit.as_ref().map(policy).transpose()?;
-        Ok(Prepared { options: self, tls, keys, trust, kubelet, policy })
+        Ok(PreparedApiServer { options: self, tls, keys, trust, kubelet, policy })
     }
 }
 
-impl Prepared {
+impl PreparedApiServer {
     /// Starts watching the store. The port opens in [`RunningApiServer::serve`].
     pub(crate) async fn start(
         self,
         kv: Arc<dyn Kv>,
         mut metrics: Registry,
         cancel: &CancellationToken,
-    ) -> Result<Running> {
+    ) -> Result<RunningApiServer> {
         process::register(&mut metrics);
         let mut options = self.options;
         let keys = match (&options.signing, self.keys) {
@@ -180,9 +181,9 @@ impl Prepared {
                 let mut log = audit::Log::new(policy);
                 if let Some(log_file) = log_file {
                     let path = log_file.path.display().to_string();
-                    log = log.to_file(log_file).await.with_context(|| format!("open {path}"))?;
+                    log = log.with_file(log_file).await.with_context(|| format!("open {path}"))?;
                 }
-                Some(webhook.into_iter().fold(log, audit::Log::to_webhook))
+                Some(webhook.into_iter().fold(log, audit::Log::with_webhook))
             }
             _ => None,
         };
@@ -192,14 +193,14 @@ impl Prepared {
                     path,
                     automatic_reload,
                     server: options.name,
-                    root: options.settings.root.clone(),
+                    key_prefix: options.settings.key_prefix.clone(),
                 };
                 encryption::Encryption::start(settings, &mut metrics, cancel.clone()).await?
             }
             None => encryption::Encryption::default(),
         };
         let service = service::Options {
-            kv: options.settings.root.within(kv),
+            kv: options.settings.key_prefix.wrap(kv),
             advertise: options.advertise,
             service_networks: options.service_networks,
             service_account_keys: Arc::new(keys),
@@ -213,13 +214,12 @@ impl Prepared {
         let handle = service::start(service, metrics, cancel.clone());
         let bootstrap =
             tokio::spawn(bootstrap::run(handle.clone(), Arc::clone(&self.tls), cancel.clone()));
-        Ok(Running { handle, listen_options: options.listen, tls: self.tls, bootstrap })
+        Ok(RunningApiServer { handle, listen_options: options.listen, tls: self.tls, bootstrap })
     }
 }
 
 /// A started API server.
-#[deprecated(note = "Running=>RunningApiServer")]
-pub(crate) struct Running {
+pub(crate) struct RunningApiServer {
     /// For in-process clients.
     pub(crate) handle: service::Handle,
     listen_options: server::ListenOptions,
@@ -227,11 +227,11 @@ pub(crate) struct Running {
     bootstrap: JoinHandle<()>,
 }
 
-impl Running {
+impl RunningApiServer {
     /// Serves until `cancel`.
     pub(crate) async fn serve(self, cancel: &CancellationToken) -> Result<()> {
         // Like kube-apiserver, report readiness when the port opens.
-        systemd::ready();
+        systemd::notify_ready();
         let served = server::serve(self.handle, self.listen_options, self.tls, cancel.clone())
             .await
             .context("serve the API");

@@ -6,7 +6,7 @@ use kontiki_apiserver::{
     Settings, addresses::ServiceNetworks, audit, auth::front_proxy::UserHeaders, server,
 };
 
-use crate::files::Pair;
+use crate::files::CertKeyPaths;
 
 /// Configuration of an API server.
 pub struct Options {
@@ -21,21 +21,21 @@ pub struct Options {
     /// CA of client certificates. Without it only tokens authenticate.
     pub client_ca: Option<PathBuf>,
     /// The default serving certificate.
-    pub certificate: Pair,
+    pub certificate: CertKeyPaths,
     /// Serving certificates selected by SNI, each with its host names. If the list of host names is
     /// empty, the names in the certificate are used.
-    pub named_certificates: Vec<(Pair, Vec<String>)>,
+    pub named_certificates: Vec<(CertKeyPaths, Vec<String>)>,
     /// Issuer of ServiceAccount tokens.
     pub issuer: String,
     /// How ServiceAccount tokens are signed.
     pub signing: Signing,
     /// Client certificate for kubelets. Without it only kubelets that allow anonymous requests
     /// respond.
-    pub kubelet_client: Option<Pair>,
+    pub kubelet_client: Option<CertKeyPaths>,
     /// CA of the kubelets' serving certificates. If `None`, kubelet certificates are not verified.
     pub kubelet_ca: Option<PathBuf>,
     /// Client certificate for aggregated API servers.
-    pub proxy_client: Option<Pair>,
+    pub proxy_client: Option<CertKeyPaths>,
     /// Request-header authentication.
     pub front_proxy: Option<FrontProxyOptions>,
     /// Audit policy and backends.
@@ -70,8 +70,7 @@ pub enum Signing {
     Local {
         key: PathBuf,
         /// Additional verification keys.
-        #[deprecated(note = "others=>verification_keys")]
-        others: Vec<PathBuf>,
+        verification_keys: Vec<PathBuf>,
     },
     /// An external signer that listens on this socket.
     External(PathBuf),

@@ -22,18 +22,18 @@ pub(super) fn load(signing: PathBuf, verification_keys: Vec<PathBuf>) -> Result<
             optional.iter().filter(|path| path.metadata().is_ok_and(|file| file.len() > 0));
         for path in verification_keys.iter().chain(present) {
             keys = keys
-                .trusting(&read(path)?)
+                .with_verification_keys(&read(path)?)
                 .with_context(|| format!("ServiceAccount key {}", path.display()))?;
         }
         Ok(keys)
     });
-    files.map(Keys::of_files)
+    files.map(Keys::from_files)
 }
 
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use kontiki_host::files::{SECRET, write_atomically};
+    use kontiki_host::files::{SECRET_FILE_MODE, write_atomically};
 
     use super::*;
 
@@ -43,15 +43,15 @@ mod tests {
         let [private, public] = ["service-account.key", "service-account.rotation.pub"]
             .map(|name| directory.path().join(name));
         let [old, new] = [(); 2].map(|()| kontiki_pki::service_account_key().unwrap());
-        write_atomically(&private, old.private_key.as_bytes(), SECRET).unwrap();
+        write_atomically(&private, old.private_key.as_bytes(), SECRET_FILE_MODE).unwrap();
         let keys = load(private.clone(), Vec::new()).unwrap();
         // Signing checks the files at once.
         let sign = || keys.sign(&Default::default()).unwrap();
-        let published = || keys.web_keys()["keys"].as_array().unwrap().len();
+        let published = || keys.jwks()["keys"].as_array().unwrap().len();
         let before = sign();
 
-        write_atomically(&public, old.public_key.as_bytes(), SECRET).unwrap();
-        write_atomically(&private, new.private_key.as_bytes(), SECRET).unwrap();
+        write_atomically(&public, old.public_key.as_bytes(), SECRET_FILE_MODE).unwrap();
+        write_atomically(&private, new.private_key.as_bytes(), SECRET_FILE_MODE).unwrap();
         let after = sign();
         assert!(keys.verify(&before).is_some() && keys.verify(&after).is_some());
         assert_eq!(published(), 2);

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use kontiki_apiserver::addresses::ServiceNetworks;
-use kontiki_pki::{Authority, Leaf, service_account_key};
+use kontiki_pki::{CertificateAuthority, LeafSubject, service_account_key};
 use rustls::{
     ClientConfig, ClientConnection, RootCertStore, ServerConnection, crypto::ring,
     pki_types::pem::PemObject,
@@ -38,11 +38,15 @@ fn served_certificate(server: &Arc<rustls::ServerConfig>, client: &Arc<ClientCon
 fn renewed_certificate_is_served_at_next_handshake() {
     let directory = tempfile::tempdir().unwrap();
     let file = |name: &str| directory.path().join(name);
-    let ca = Authority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
+    let ca = CertificateAuthority::read_or_generate(directory.path(), "ca", "kubernetes").unwrap();
     let renew = || {
         let names = ["localhost".to_owned()];
         let pair = ca
-            .sign(&Leaf { common_name: "kube-apiserver", dns_names: &names, ..Leaf::default() })
+            .sign(&LeafSubject {
+                common_name: "kube-apiserver",
+                dns_names: &names,
+                ..LeafSubject::default()
+            })
             .unwrap();
         pair.write(directory.path(), "apiserver").unwrap();
         rustls::pki_types::CertificateDer::from_pem_slice(pair.certificate.as_bytes())
@@ -71,7 +75,7 @@ fn renewed_certificate_is_served_at_next_handshake() {
         encryption: None,
         settings: Settings::default(),
     };
-    let server = options.prepare().unwrap().tls.now().config;
+    let server = options.prepare().unwrap().tls.current().config;
     let mut roots = RootCertStore::empty();
     roots
         .add(

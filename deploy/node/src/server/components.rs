@@ -9,8 +9,8 @@ use kontiki_client::Client;
 use kontiki_controllers::{
     certificates::{Signer, Signers},
     failover::Delay,
-    node_ipam::Network,
-    node_lifecycle::Rates,
+    node_ipam::ClusterCidr,
+    node_lifecycle::EvictionRates,
     vertical_autoscaler,
 };
 use kontiki_host::reload::Reloading;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     client,
-    files::{Pair, read_text, reloading_ca},
+    files::{CertKeyPaths, read_text, reloading_ca},
 };
 
 /// Port of kube-controller-manager.
@@ -30,11 +30,11 @@ pub const SCHEDULER_PORT: u16 = 10259;
 /// Configuration of the controllers.
 pub struct ControllerOptions {
     /// CA that signs approved CertificateSigningRequests. Without it they stay unsigned.
-    pub signing_ca: Option<Pair>,
+    pub signing_ca: Option<CertKeyPaths>,
     /// CA that signs `kubernetes.io/kubelet-serving` requests instead of `signing_ca`.
-    pub kubelet_serving_ca: Option<Pair>,
+    pub kubelet_serving_ca: Option<CertKeyPaths>,
     /// Pod CIDRs from which each node gets a range: one, or one for each IP family.
-    pub pod_networks: Vec<Network>,
+    pub pod_networks: Vec<ClusterCidr>,
     /// How long an auto-generated legacy ServiceAccount token may stay unused.
     pub legacy_token_clean_up_period: Duration,
     /// Settings of the Vertical Pod Autoscaler; `None` disables its controllers.
@@ -42,7 +42,7 @@ pub struct ControllerOptions {
     /// How long a node may miss heartbeats before it is marked not ready.
     pub node_monitor_grace_period: Duration,
     /// Rate limits for evicting pods from nodes that are not ready.
-    pub eviction_rates: Rates,
+    pub eviction_rates: EvictionRates,
     /// Delay before the pods of an unreachable node are replaced, unless an annotation overrides
     /// it.
     pub failover_after: Delay,
@@ -62,7 +62,7 @@ impl ControllerOptions {
     }
 }
 
-fn load_signer((certificate, key): Pair) -> Result<Arc<Reloading<Signer>>> {
+fn load_signer((certificate, key): CertKeyPaths) -> Result<Arc<Reloading<Signer>>> {
     let signer =
         Reloading::new(vec![certificate.clone(), key.clone()], move || -> Result<Signer> {
             let signer = Signer::from_pem(&read_text(&certificate)?, &read_text(&key)?);
@@ -79,14 +79,17 @@ pub(crate) struct Controllers {
 }
 
 impl Controllers {
-    #[deprecated(note = "connect=>into_options")]
-    pub(crate) fn connect(self, client: Client, identity: String) -> kontiki_controllers::Options {
+    pub(crate) fn into_options(
+        self,
+        client: Client,
+        identity: String,
+    ) -> kontiki_controllers::Options {
         kontiki_controllers::Options {
             client,
             identity,
             root_ca: self.root_ca,
             signers: self.signers,
-            pod_networks: self.options.pod_networks,
+            cluster_cidrs: self.options.pod_networks,
             legacy_token_clean_up_period: self.options.legacy_token_clean_up_period,
             vertical_autoscaler: self.options.vertical_autoscaler,
             node_monitor_grace_period: self.options.node_monitor_grace_period,
@@ -98,14 +101,12 @@ impl Controllers {
 }
 
 /// A leader-election identity, unique for each start of the process.
-#[deprecated(note = "identity=>leader_identity")]
-pub(crate) fn identity(host: &str) -> String {
+pub(crate) fn leader_identity(host: &str) -> String {
     format!("{host}_{}", uuid::Uuid::new_v4())
 }
 
 /// Builds a registry with one component's metrics, the API client metrics and the process metrics.
-#[deprecated(note = "registry=>build_registry")]
-pub(crate) fn registry(register: fn(&mut Registry)) -> Registry {
+pub(crate) fn build_registry(register: fn(&mut Registry)) -> Registry {
     let mut metrics = Registry::default();
     register(&mut metrics);
     kontiki_client::metrics::register(&mut metrics);
@@ -129,13 +130,14 @@ impl Components {
     ) -> Result<Self> {
         let controllers =
             controllers.map(|options| options.prepare(reloading_ca(root_ca)?)).transpose()?;
-        Ok(Self { identity: identity(server_name), controllers, has_scheduler })
+        Ok(Self { identity: leader_identity(server_name), controllers, has_scheduler })
     }
 
     pub(super) fn start(self, api_server: &Handle, cancel: &CancellationToken) {
         let client = |user| client::in_process(api_server, user);
         let controllers = self.controllers.map(|controllers| {
-            controllers.connect(client("system:kube-controller-manager"), self.identity.clone())
+            controllers
+                .into_options(client("system:kube-controller-manager"), self.identity.clone())
         });
         let scheduler = self.has_scheduler.then(|| {
             kontiki_scheduler::Options::new(client("system:kube-scheduler"), self.identity)
@@ -164,7 +166,7 @@ impl Components {
         address: IpAddr,
     ) -> impl Iterator<Item = Component> + use<> {
         let endpoint = |port: u16, register: fn(&mut Registry)| {
-            Component::new((address, port).into(), registry(register))
+            Component::new((address, port).into(), build_registry(register))
         };
         let register_controllers: fn(&mut Registry) = |registry| {
             kontiki_controllers::metrics::register(registry);

@@ -14,7 +14,7 @@ use self::components::Components;
 pub use self::components::{CONTROLLERS_PORT, ControllerOptions, SCHEDULER_PORT};
 use crate::{
     api_server,
-    files::{self, Pair},
+    files::{self, CertKeyPaths},
 };
 
 /// Configuration of a server.
@@ -43,19 +43,19 @@ pub struct Credentials {
     /// The CA of the kubelets' serving certificates.
     pub kubelet_ca: PathBuf,
     /// The API's serving certificate.
-    pub serving: Pair,
+    pub serving: CertKeyPaths,
     /// The key that signs ServiceAccount tokens.
     pub service_account_key: PathBuf,
     /// Client certificate for kubelets.
-    pub kubelet_client: Pair,
+    pub kubelet_client: CertKeyPaths,
     /// Client certificate for aggregated API servers.
-    pub proxy_client: Option<Pair>,
+    pub proxy_client: Option<CertKeyPaths>,
     /// CA of front proxies.
     pub front_proxy_ca: Option<PathBuf>,
     /// CA that signs CertificateSigningRequests.
-    pub signing_ca: Option<Pair>,
+    pub signing_ca: Option<CertKeyPaths>,
     /// CA that signs `kubernetes.io/kubelet-serving` requests instead of `signing_ca`.
-    pub kubelet_serving_ca: Option<Pair>,
+    pub kubelet_serving_ca: Option<CertKeyPaths>,
     /// Encryption at rest.
     pub encryption: Option<api_server::EncryptionConfigFile>,
 }
@@ -70,40 +70,38 @@ pub async fn run(options: Options, cancel: CancellationToken) -> Result<()> {
 }
 
 /// A server whose files have been read.
-#[deprecated(note = "Prepared=>PreparedServer")]
-pub struct Prepared {
+pub struct PreparedServer {
     store: kontiki_store::Options,
-    api_server: api_server::Prepared,
+    api_server: api_server::PreparedApiServer,
     components: Components,
 }
 
-pub fn prepare(options: Options) -> Result<Prepared> {
+pub fn prepare(options: Options) -> Result<PreparedServer> {
     let Options { store, mut api_server, controllers, root_ca, has_scheduler } = options;
     api_server.settings.has_controllers = controllers.is_some();
     let components = Components::prepare(&api_server.name, controllers, &root_ca, has_scheduler)?;
     api_server.listen.components.extend(components.metrics_endpoints(api_server.advertise.ip()));
-    Ok(Prepared { store, api_server: api_server.prepare()?, components })
+    Ok(PreparedServer { store, api_server: api_server.prepare()?, components })
 }
 
-impl Prepared {
-    pub async fn start_store(self) -> Result<Member> {
+impl PreparedServer {
+    pub async fn start_store(self) -> Result<ServerWithStore> {
         let data_dir = self.store.data_dir.clone();
         Service::refuse_wiped_member(&self.store).await.context("start the store")?;
         let store = Service::start(self.store).await.context("start the store")?;
-        files::restrict(&data_dir);
-        Ok(Member { store, api_server: self.api_server, components: self.components })
+        files::restrict_to_owner(&data_dir);
+        Ok(ServerWithStore { store, api_server: self.api_server, components: self.components })
     }
 }
 
 /// A server whose store member runs.
-#[deprecated(note = "Member=>ServerWithStore")]
-pub struct Member {
+pub struct ServerWithStore {
     pub store: kontiki_store::Handle,
-    api_server: api_server::Prepared,
+    api_server: api_server::PreparedApiServer,
     components: Components,
 }
 
-impl Member {
+impl ServerWithStore {
     /// The part of [`run`] that follows the start of the store.
     pub async fn run(self, cancel: CancellationToken) -> Result<()> {
         let kv = Arc::new(self.store.clone());
@@ -116,7 +114,11 @@ impl Member {
 
     /// Starts the API server, the controllers and the scheduler. The API server accesses the store
     /// through `kv`.
-    pub async fn start_api(self, kv: Arc<dyn Kv>, cancel: &CancellationToken) -> Result<Started> {
+    pub async fn start_api(
+        self,
+        kv: Arc<dyn Kv>,
+        cancel: &CancellationToken,
+    ) -> Result<StartedServer> {
         let store = self.store;
         if store.is_restored() {
             tokio::select! {
@@ -132,15 +134,14 @@ impl Member {
         kontiki_client::metrics::register(&mut metrics);
         let api_server = self.api_server.start(kv, metrics, cancel).await?;
         self.components.start(&api_server.handle, cancel);
-        Ok(Started { store, api_server })
+        Ok(StartedServer { store, api_server })
     }
 }
 
 /// A server whose components all run. The API's port is not open yet.
-#[deprecated(note = "Started=>StartedServer")]
-pub struct Started {
+pub struct StartedServer {
     store: kontiki_store::Handle,
-    api_server: api_server::Running,
+    api_server: api_server::RunningApiServer,
 }
 
 /// Why a server stopped without an error.
@@ -150,7 +151,7 @@ pub enum Exit {
     Removed,
 }
 
-impl Started {
+impl StartedServer {
     pub fn handle(&self) -> &kontiki_apiserver::service::Handle {
         &self.api_server.handle
     }

@@ -36,7 +36,7 @@ use super::{
     auth::{self, Rejection},
     connection::Connection,
 };
-use crate::files::{self, Pair};
+use crate::files::{self, CertKeyPaths};
 
 /// Maximum number of open connections. Additional connections wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
@@ -56,7 +56,7 @@ pub struct EndpointOptions {
     /// The listen address.
     pub address: SocketAddr,
     /// The serving certificate, reloaded when it changes; a self-signed one by default.
-    pub certificate: Option<Pair>,
+    pub certificate: Option<CertKeyPaths>,
     /// CA bundle that verifies client certificates, reloaded when it changes. If `None`, clients
     /// need a bearer token.
     pub client_ca: Option<PathBuf>,
@@ -96,7 +96,7 @@ impl Endpoints {
             tokio::select! {
                 accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                     Ok((stream, _)) => {
-                        connections.spawn(timeout(CONNECTION_LIFETIME, Arc::clone(&self).serve(stream, tls.now())));
+                        connections.spawn(timeout(CONNECTION_LIFETIME, Arc::clone(&self).serve(stream, tls.current())));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
@@ -156,7 +156,7 @@ impl Endpoints {
 
     async fn metrics(&self, user: Option<Value>, headers: &HeaderMap) -> Result<String, Rejection> {
         auth::authorize(&self.client, user, headers, METRICS).await?;
-        kontiki_metrics::text(&self.metrics)
+        kontiki_metrics::encode_registry(&self.metrics)
             .map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
     }
 }

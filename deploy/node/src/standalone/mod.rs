@@ -52,7 +52,7 @@ pub async fn run_scheduler(options: Options, cancel: CancellationToken) -> Resul
     component
         .run(
             options.endpoints,
-            components::registry(kontiki_scheduler::metrics::register),
+            components::build_registry(kontiki_scheduler::metrics::register),
             work,
             &cancel,
         )
@@ -70,12 +70,13 @@ pub async fn run_controllers(
     let component = StandaloneComponent::open(&options.kubeconfig, "kube-controller-manager")?;
     let root_ca =
         root_ca.map_or_else(|| kubeconfig_ca(options.kubeconfig.clone()), reloading_ca)?;
-    let controllers = controllers.prepare(root_ca)?.connect(component.client.clone(), identity()?);
+    let controllers =
+        controllers.prepare(root_ca)?.into_options(component.client.clone(), identity()?);
     let work = kontiki_controllers::run(controllers, cancel.clone());
     component
         .run(
             options.endpoints,
-            components::registry(kontiki_controllers::metrics::register),
+            components::build_registry(kontiki_controllers::metrics::register),
             work,
             &cancel,
         )
@@ -89,7 +90,7 @@ fn kubeconfig_ca(kubeconfig: PathBuf) -> Result<Reloading<String>> {
 }
 
 fn identity() -> Result<String> {
-    Ok(components::identity(
+    Ok(components::leader_identity(
         &nix::unistd::gethostname().context("read the host name")?.to_string_lossy(),
     ))
 }
@@ -127,7 +128,7 @@ impl StandaloneComponent {
         }
         if cancel.run_until_cancelled(self.wait_for_api()).await.transpose()?.is_some() {
             tracing::info!(lease = self.name, "connected to the API server; waiting for the Lease");
-            crate::systemd::ready();
+            crate::systemd::notify_ready();
             work.await;
         }
         Ok(())

@@ -41,7 +41,7 @@ pub fn compile_from_config(config: &Value) -> Result<Option<Filter>> {
         serde_json::from_value(seccomp.clone()).context("cannot parse the seccomp profile")?;
     let profile = resolve_profile(&seccomp, &numbers::by_name())?;
     let program =
-        program::program(&profile).context("the seccomp profile is too long for the kernel")?;
+        program::compile(&profile).context("the seccomp profile is too long for the kernel")?;
     let flag = |flag: &LinuxSeccompFilterFlag| match flag {
         LinuxSeccompFilterFlag::SeccompFilterFlagLog => libc::SECCOMP_FILTER_FLAG_LOG,
         LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow => libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW,

@@ -83,22 +83,20 @@ fn instruction(code: u16, k: u32) -> sock_filter {
 
 /// Consecutive system call numbers with the same rules, starting at `from`.
 struct Range {
-    #[deprecated(note = "from=>first")]
-    from: u32,
+    first: u32,
     rules: Vec<Rule>,
     default_action: u32,
 }
 
 /// Compiles a profile; `None` if the program exceeds the kernel's size limits.
-#[deprecated(note = "program=>compile")]
-pub fn program(profile: &Profile) -> Option<Vec<sock_filter>> {
+pub fn compile(profile: &Profile) -> Option<Vec<sock_filter>> {
     let mut program = vec![
         instruction(LOAD, ARCHITECTURE_OFFSET),
         sock_filter { code: JUMP_EQUAL, jt: 1, jf: 0, k: ARCHITECTURE },
         instruction(RETURN, libc::SECCOMP_RET_KILL_PROCESS),
         instruction(LOAD, NUMBER_OFFSET),
     ];
-    program.extend(search(&ranges(profile))?);
+    program.extend(emit_binary_search(&ranges(profile))?);
     (program.len() <= libc::BPF_MAXINSNS as usize).then_some(program)
 }
 
@@ -110,7 +108,7 @@ fn ranges(profile: &Profile) -> Vec<Range> {
             last.rules == rules && last.default_action == default_action
         });
         if !same {
-            ranges.push(Range { from, rules: rules.to_vec(), default_action });
+            ranges.push(Range { first: from, rules: rules.to_vec(), default_action });
         }
     };
     push(0, &[], profile.default_action);
@@ -131,7 +129,7 @@ fn ranges(profile: &Profile) -> Vec<Range> {
     push(u32::MAX, &[], profile.default_action);
     // A range that starts at 0 replaces the empty initial range.
     ranges.dedup_by(|next, previous| {
-        let is_superseded = next.from == previous.from;
+        let is_superseded = next.first == previous.first;
         if is_superseded {
             std::mem::swap(next, previous);
         }
@@ -141,13 +139,12 @@ fn ranges(profile: &Profile) -> Vec<Range> {
 }
 
 /// Emits a binary search for the range that contains the loaded system call number.
-#[deprecated(note = "search=>emit_binary_search")]
-fn search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
+fn emit_binary_search(ranges: &[Range]) -> Option<Vec<sock_filter>> {
     let [range] = ranges else {
         let (low, high) = ranges.split_at(ranges.len() / 2);
-        let from = high.first()?.from;
-        let low = search(low)?;
-        let high = search(high)?;
+        let from = high.first()?.first;
+        let low = emit_binary_search(low)?;
+        let high = emit_binary_search(high)?;
         // A conditional jump can skip at most 255 instructions.
         let mut code = vec![
             sock_filter { code: JUMP_GREATER_OR_EQUAL, jt: 0, jf: 1, k: from },

@@ -27,11 +27,11 @@ impl Node {
         }
     }
 
-    fn run(&self, source: Source<'_>, tag: Option<&str>) -> io::Result<Imported> {
+    fn run(&self, source: Source<'_>, tag: Option<&str>) -> io::Result<ImportResult> {
         Import { stores: std::slice::from_ref(&self.store), tag, progress: &|_| {} }.run(source)
     }
 
-    fn import(&self, bytes: &[u8]) -> io::Result<Imported> {
+    fn import(&self, bytes: &[u8]) -> io::Result<ImportResult> {
         let file = self.directory.path().join("archive");
         fs::write(&file, bytes).unwrap();
         self.run(Source::Path(&file), None)
@@ -108,7 +108,7 @@ fn named(descriptor: &Value, name: &str) -> Value {
 #[ignore = "needs root"]
 fn docker_archive_is_imported() {
     let node = Node::new();
-    let Imported { images, warnings } = node.import(&docker_archive()).unwrap();
+    let ImportResult { images, warnings } = node.import(&docker_archive()).unwrap();
     assert_eq!(images[0].config.cmd, ["/hello"]);
     assert_eq!((images[0].tags.len(), images[0].digests.len(), warnings.len()), (2, 1, 0));
     assert_eq!(node.read("hello:1", "hello"), "world");
@@ -252,7 +252,7 @@ fn foreign_and_unnamed_images_are_imported_with_a_warning() {
         (local, "has no name"),
     ] {
         let node = Node::new();
-        let Imported { images, warnings } = node.import(&layout.tar("", &[manifest])).unwrap();
+        let ImportResult { images, warnings } = node.import(&layout.tar("", &[manifest])).unwrap();
         assert!(warnings.len() == 1 && warnings[0].contains(warning), "{warnings:?}");
         assert!(node.store.find(&images[0].id).is_some());
     }

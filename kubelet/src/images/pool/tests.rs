@@ -94,7 +94,7 @@ fn killed_or_paused_node_does_not_block_unpacking() {
     fs::create_dir_all(staging.join("half")).unwrap();
     fs::write(staging.join("1.lease"), digest(&layer)).unwrap();
     fs::create_dir(&unsynced).unwrap();
-    fs::write(Unpacked::file(&unsynced), "5").unwrap();
+    fs::write(LayerMetadata::path(&unsynced), "5").unwrap();
     add(&cluster.node("b"), "image", &[&layer]).unwrap();
     assert!(!staging.exists() && unsynced.join("file").is_file());
 
@@ -116,7 +116,7 @@ fn enabling_sharing_keeps_existing_layers_in_place() {
     // Create a store in the on-disk format of the first release.
     let local = cluster.path("a/layers").join(file_name(&digest(&old)));
     fs::create_dir_all(&local).unwrap();
-    fs::write(Unpacked::file(&local), "1").unwrap();
+    fs::write(LayerMetadata::path(&local), "1").unwrap();
     fs::create_dir(cluster.path("a/images")).unwrap();
     let config =
         r#"{"env":[],"entrypoint":[],"cmd":["x"],"working_dir":"","user":"","stop_signal":""}"#;

@@ -10,8 +10,7 @@ use super::configuration::{CacheType, TokenAttributes};
 
 /// The metadata of a ServiceAccount.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Account=>ServiceAccountMetadata")]
-pub struct Account {
+pub struct ServiceAccountMetadata {
     /// Namespace and name.
     pub name: String,
     pub uid: String,
@@ -20,11 +19,10 @@ pub struct Account {
 
 /// Fetches the pulling pod's ServiceAccount and tokens from the API.
 #[async_trait]
-#[deprecated(note = "Owner=>ServiceAccountSource")]
-pub trait Owner: Send + Sync {
+pub trait ServiceAccountSource: Send + Sync {
     /// Fetches the pod's ServiceAccount.
 
-    async fn service_account(&self) -> Result<Account>;
+    async fn service_account(&self) -> Result<ServiceAccountMetadata>;
     /// Requests a ServiceAccount token for `audience`.
     async fn token(&self, audience: &str) -> Result<String>;
 }
@@ -42,8 +40,12 @@ pub(super) struct ServiceAccountInfo {
 impl ServiceAccountInfo {
     /// Returns `None` if the ServiceAccount lacks a required annotation, which is how it opts out
     /// of the provider.
-    pub async fn fetch(source: &dyn Owner, attributes: &TokenAttributes) -> Result<Option<Self>> {
-        let Account { name, uid, mut annotations } = source.service_account().await?;
+    pub async fn fetch(
+        source: &dyn ServiceAccountSource,
+        attributes: &TokenAttributes,
+    ) -> Result<Option<Self>> {
+        let ServiceAccountMetadata { name, uid, mut annotations } =
+            source.service_account().await?;
         let required = &attributes.required_service_account_annotation_keys;
         if !required.iter().all(|key| annotations.contains_key(key)) {
             return Ok(None);

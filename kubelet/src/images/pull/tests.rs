@@ -66,8 +66,9 @@ async fn an_image_is_invisible_until_its_access_is_recorded() {
 async fn failed_pull_leaves_no_files() {
     let mut incomplete = Image::new(&["a", "b"]);
     incomplete.files.remove(&incomplete.layers[1]);
-    let oversized =
-        Image::edited(&["a", "b"], |manifest| manifest["layers"][1]["size"] = 10.into());
+    let oversized = Image::with_manifest_edit(&["a", "b"], |manifest| {
+        manifest["layers"][1]["size"] = 10.into()
+    });
     for (image, message) in
         [(incomplete, "not found"), (oversized, "has more than the 10 bytes of its manifest")]
     {
@@ -223,7 +224,7 @@ async fn mirror_request_uses_endpoint_path_rewritten_name_and_ns_parameter() {
 #[ignore = "needs root"]
 async fn a_foreign_layer_is_downloaded_from_its_url() {
     let storage = Image::new(&["a"]).serve(|_, reply| reply).await;
-    let mut image = Image::edited(&["a"], |manifest| {
+    let mut image = Image::with_manifest_edit(&["a"], |manifest| {
         let url = format!(
             "http://{}/{}",
             storage.host,

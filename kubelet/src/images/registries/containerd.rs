@@ -24,8 +24,7 @@ const PROXIED_LOCALHOST: &str = "LOCALHOST";
 
 /// Registry settings in containerd's terms.
 #[derive(Debug, Default)]
-#[deprecated(note = "Translated=>ContainerdRegistryConfig")]
-pub struct Translated {
+pub struct ContainerdRegistryConfig {
     /// The contents of the `config_path` directory, by absolute path.
     pub files: BTreeMap<PathBuf, Vec<u8>>,
     /// For `registry.configs`: credentials by the host of an endpoint.
@@ -47,7 +46,10 @@ fn unsupported(key: String) -> RegistriesError {
 impl Registries {
     /// Translates this configuration for containerd. Fails on settings that containerd does not
     /// support.
-    pub fn for_containerd(&self, config_path: &Path) -> Result<Translated, RegistriesError> {
+    pub fn for_containerd(
+        &self,
+        config_path: &Path,
+    ) -> Result<ContainerdRegistryConfig, RegistriesError> {
         if let Some((registry, _)) =
             self.mirrors.iter().find(|(_, mirror)| !mirror.rewrites.is_empty())
         {
@@ -56,7 +58,7 @@ impl Registries {
         if self.configs.get(WILDCARD).is_some_and(|config| config.auth.is_some()) {
             return Err(unsupported(format!("configs[{WILDCARD:?}].auth")));
         }
-        let mut translated = Translated::default();
+        let mut translated = ContainerdRegistryConfig::default();
         let hosts = self.mirrors.keys().chain(self.configs.keys());
         for registry in hosts.flat_map(|name| address::aliases(name)).collect::<BTreeSet<_>>() {
             let default = Address::default_for_registry(registry).filter(|_| registry != WILDCARD);
@@ -112,7 +114,7 @@ impl Registries {
         address: Option<&Address>,
         header_table: &str,
         files: &Path,
-        translated: &mut Translated,
+        translated: &mut ContainerdRegistryConfig,
     ) -> String {
         let host_config = address.and_then(|address| self.host_config(&address.root));
         let config =
@@ -166,7 +168,7 @@ fn endpoint_host(root: &Url) -> String {
 mod tests {
     use super::*;
 
-    fn translate(text: &str) -> Result<Translated, RegistriesError> {
+    fn translate(text: &str) -> Result<ContainerdRegistryConfig, RegistriesError> {
         Registries::parse(text, Path::new(""))?.for_containerd(Path::new("/hosts"))
     }
 

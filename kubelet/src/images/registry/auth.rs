@@ -66,8 +66,7 @@ impl Authorizer {
 
     /// Returns the authorization for retrying a challenged request, which was sent with the header
     /// `rejected`. Returns `None` if the challenge requires credentials and none are available.
-    #[deprecated(note = "answer=>respond_to_challenge")]
-    pub async fn answer(
+    pub async fn respond_to_challenge(
         &self,
         transport: &Transport<'_>,
         challenge: Challenge,
@@ -88,7 +87,7 @@ impl Authorizer {
     ) -> Result<Option<Grant>, RegistryError> {
         let started = Instant::now();
         let token = &self.credentials.registry_token;
-        let (header, lifetime) = match (&challenge, self.basic()?) {
+        let (header, lifetime) = match (&challenge, self.basic_header()?) {
             (Challenge::Basic, Some(basic)) => (basic, None),
             _ if !token.is_empty() => (sensitive_header(&format!("Bearer {token}"))?, None),
             (Challenge::Basic, None) => return Ok(None),
@@ -98,8 +97,7 @@ impl Authorizer {
         Ok(Some(Grant { challenge, header, renew_at }))
     }
 
-    #[deprecated(note = "basic=>basic_header")]
-    fn basic(&self) -> Result<Option<HeaderValue>, RegistryError> {
+    fn basic_header(&self) -> Result<Option<HeaderValue>, RegistryError> {
         let RegistryAuth { username, password, identity_token, .. } = &self.credentials;
         let secret = if password.is_empty() { identity_token } else { password };
         if username.is_empty() && secret.is_empty() {
@@ -167,7 +165,7 @@ impl Authorizer {
         }
         let service =
             Some(("service", service.service.as_str())).filter(|(_, name)| !name.is_empty());
-        let mut get = Request::get(realm.clone()).authorized(self.basic()?);
+        let mut get = Request::get(realm.clone()).with_authorization(self.basic_header()?);
         get.url
             .query_pairs_mut()
             .extend_pairs(service)

@@ -22,8 +22,7 @@ pub struct TokenService {
 
 impl Challenge {
     /// The challenge of a 401 response.
-    #[deprecated(note = "of=>from_response")]
-    pub fn of(response: &Response) -> Option<Self> {
+    pub fn from_response(response: &Response) -> Option<Self> {
         let headers = response
             .headers()
             .get_all(header::WWW_AUTHENTICATE)

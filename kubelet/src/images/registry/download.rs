@@ -34,7 +34,8 @@ impl Registry<'_> {
         external: Option<&Url>,
         out: &mut W,
     ) -> Result<(), RegistryError> {
-        let mut download = Download { blob, out, received: 0, hasher: Hasher::like(&blob.digest) };
+        let mut download =
+            Download { blob, out, received: 0, hasher: Hasher::for_digest(&blob.digest) };
         let mut backoff = RETRY_DELAYS_MS.iter();
         let mut supports_ranges = true;
         loop {

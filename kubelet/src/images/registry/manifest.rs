@@ -68,7 +68,7 @@ impl Registry<'_> {
         let mut digests = Vec::new();
         for _ in 0..=NESTING_MAX {
             let body = self.manifest_body(&reference).await?;
-            let mut hasher = Hasher::like(&reference);
+            let mut hasher = Hasher::for_digest(&reference);
             hasher.update(&body);
             let digest = hasher.finish();
             let is_tag = digests.is_empty() && !reference.contains(':');

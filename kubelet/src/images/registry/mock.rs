@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::{
     images::{
-        ImageStore, PULLS_AT_ONCE, Puller,
+        DEFAULT_PARALLEL_PULLS, ImageStore, Puller,
         registries::Registries,
         testing::{archive, config, digest},
     },
@@ -60,8 +60,7 @@ pub struct Reply {
     pub headers: String,
     pub body: Vec<u8>,
     /// The connection is closed after this many bytes of the body.
-    #[deprecated(note = "cut=>truncate_at")]
-    pub cut: Option<usize>,
+    pub truncate_at: Option<usize>,
     pub is_endless: bool,
     /// The reply waits for a permit.
     pub gate: Option<Arc<Semaphore>>,
@@ -171,7 +170,7 @@ async fn serve(
         .await?;
     if call.method != "HEAD" {
         stream
-            .write_all(&reply.body[..reply.cut.unwrap_or(usize::MAX).min(reply.body.len())])
+            .write_all(&reply.body[..reply.truncate_at.unwrap_or(usize::MAX).min(reply.body.len())])
             .await?;
     }
     if reply.is_endless {
@@ -203,12 +202,11 @@ pub struct Image {
 impl Image {
     /// Creates an image with one layer for each file name.
     pub fn new(names: &[&str]) -> Self {
-        Self::edited(names, |_| {})
+        Self::with_manifest_edit(names, |_| {})
     }
 
     /// Like `new`, but applies `edit` to the manifest.
-    #[deprecated(note = "edited=>with_manifest_edit")]
-    pub fn edited(names: &[&str], edit: impl FnOnce(&mut Value)) -> Self {
+    pub fn with_manifest_edit(names: &[&str], edit: impl FnOnce(&mut Value)) -> Self {
         let layers: Vec<Vec<u8>> = names.iter().map(|name| archive(&[(name, b"1")])).collect();
         let config = config("/run", &layers.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let descriptor = |bytes: &Vec<u8>| json!({"digest": digest(bytes), "size": bytes.len()});
@@ -286,7 +284,7 @@ impl Node {
         let store = Arc::new(ImageStore::open(directory.path()).unwrap());
         let registries = Registries::parse(registries, directory.path()).unwrap();
         Self {
-            puller: Puller::new(Arc::clone(&store), registries, None, PULLS_AT_ONCE),
+            puller: Puller::new(Arc::clone(&store), registries, None, DEFAULT_PARALLEL_PULLS),
             store,
             directory,
         }

@@ -34,8 +34,7 @@ pub struct Retries {
 impl Retries {
     /// The wait before the next attempt, or `None` if the outcome is final. `jitter`, from 0 to 1,
     /// only lengthens the wait.
-    #[deprecated(note = "next=>next_delay")]
-    pub fn next(
+    pub fn next_delay(
         &mut self,
         outcome: Outcome,
         retry_server_errors: bool,
@@ -87,7 +86,7 @@ mod tests {
             requested.map(Duration::from_secs),
         );
         let mut retries = Retries::default();
-        std::iter::from_fn(|| retries.next(outcome, retry_server_errors, 0.0))
+        std::iter::from_fn(|| retries.next_delay(outcome, retry_server_errors, 0.0))
             .map(|delay| delay.as_millis())
             .collect()
     }

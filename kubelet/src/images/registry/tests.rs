@@ -195,7 +195,7 @@ async fn a_broken_download_resumes() {
         let bytes = image.files[&image.layers[0]].clone();
         let registry = move |call: &Call, reply| match (range_support, call.repeats) {
             _ if call.name() != layer => reply,
-            (206, _) | (_, 0) => Reply { cut: Some(700), ..reply },
+            (206, _) | (_, 0) => Reply { truncate_at: Some(700), ..reply },
             (200, _) => Reply::ok(bytes.clone()),
             (status, 1) => Reply::status(status),
             _ => reply,
@@ -218,7 +218,7 @@ async fn blobs_may_be_named_by_sha512() {
     let layer = &plain.files[&plain.layers[0]];
     for (hashed, succeeds) in [(layer.as_slice(), true), (b"other", false)] {
         let digest = format!("sha512:{}", hex::encode(Sha512::digest(hashed)));
-        let mut image = Image::edited(&["a"], |manifest| {
+        let mut image = Image::with_manifest_edit(&["a"], |manifest| {
             manifest["layers"][0]["digest"] = digest.clone().into()
         });
         image.files.insert(digest, layer.clone());

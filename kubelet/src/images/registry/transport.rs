@@ -45,8 +45,7 @@ impl Request {
     }
 
     /// A copy with an `Authorization` header, if there is one.
-    #[deprecated(note = "authorized=>with_authorization")]
-    pub fn authorized(&self, authorization: Option<HeaderValue>) -> Self {
+    pub fn with_authorization(&self, authorization: Option<HeaderValue>) -> Self {
         let mut request = self.clone();
         request.headers.extend(authorization.map(|value| (header::AUTHORIZATION, value)));
         request
@@ -109,9 +108,9 @@ impl<'a> Transport<'a> {
                 Err(error) => (error.is_request() && !error.is_connect() && !error.is_timeout())
                     .then_some(Outcome::Closed),
             };
-            let Some(wait) = outcome
-                .and_then(|outcome| retries.next(outcome, self.prefers_retries(), rand::random()))
-            else {
+            let Some(wait) = outcome.and_then(|outcome| {
+                retries.next_delay(outcome, self.prefers_retries(), rand::random())
+            }) else {
                 return result.map_err(|error| RegistryError::transport(&request.url, error));
             };
             drop(result);

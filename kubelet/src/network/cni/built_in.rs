@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use kontiki_host::files::{PUBLIC, remove_if_exists, write_atomically};
+use kontiki_host::files::{PUBLIC_FILE_MODE, remove_if_exists, write_atomically};
 use serde_json::{Value, json};
 
 use super::{
@@ -42,7 +42,7 @@ pub(super) fn publish(directory: &Path) -> Result<()> {
         return Ok(());
     }
     let staged = path.with_extension("new");
-    write_atomically(&staged, contents().as_bytes(), PUBLIC)?;
+    write_atomically(&staged, contents().as_bytes(), PUBLIC_FILE_MODE)?;
     // Unlike a rename, a link cannot replace a file that an installer has just written.
     let linked = fs::hard_link(&staged, &path);
     remove_if_exists(&staged)?;

@@ -44,8 +44,7 @@ const DELETE_RETRY_SECONDS_MAX: i64 = 24 * 60 * 60;
 const CONCURRENT_RETRIES: usize = 4;
 
 /// The outcome of a successful ADD.
-#[deprecated(note = "Added=>AddResult")]
-pub struct Added {
+pub struct AddResult {
     /// One address, or one of each family with IPv4 first.
     pub addresses: Vec<IpAddr>,
     /// Whether a plugin forwards the pod's host ports.
@@ -123,13 +122,13 @@ impl Manager {
         pid: u32,
         pod: &SandboxConfig,
         load_balancers: Option<LoopbackRange>,
-    ) -> Result<Added> {
+    ) -> Result<AddResult> {
         let network = watcher.network()?;
         let result = self.attach(watcher, &network, (id, pid), pod, None).await?;
         if let Some((range, gateway)) = load_balancers.zip(result::gateway(&result)) {
             let path = netns::path(id);
             let route = move || {
-                namespace::inside(&path, async move |handle| {
+                namespace::run_in_namespace(&path, async move |handle| {
                     range.route_from_pod(&handle, INTERFACE, gateway).await
                 })
             };
@@ -140,7 +139,7 @@ impl Manager {
                 );
             }
         }
-        Ok(Added {
+        Ok(AddResult {
             addresses: result::addresses(&result)?,
             maps_ports: network.has_capability(PORT_MAPPINGS),
         })
@@ -148,8 +147,7 @@ impl Manager {
 
     /// Like [`Self::add`], for the plugins appended to the built-in network, which has connected
     /// the sandbox with `addresses`. Returns whether a plugin forwards the pod's host ports.
-    #[deprecated(note = "chain=>add_chained")]
-    pub async fn chain(
+    pub async fn add_chained(
         &self,
         watcher: &Watcher,
         id: &str,
@@ -200,7 +198,9 @@ impl Manager {
         let pinned = netns::path(id);
         blocking(move || {
             netns::pin(pid, &pinned)?;
-            namespace::inside(&pinned, async |handle| namespace::set_up(&handle, "lo").await)
+            namespace::run_in_namespace(&pinned, async |handle| {
+                namespace::set_link_up(&handle, "lo").await
+            })
         })
         .await?;
         let result = attachment.add(previous, self.timeout).await?;

@@ -20,7 +20,7 @@ use std::{path::PathBuf, time::Duration};
 
 pub use self::{
     built_in::withdraw,
-    manager::{Added, Manager},
+    manager::{AddResult, Manager},
     watcher::Watcher,
 };
 

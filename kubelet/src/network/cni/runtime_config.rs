@@ -66,7 +66,7 @@ fn bandwidth(annotations: &BTreeMap<String, String>) -> Result<Option<Value>> {
         let name = format!("kubernetes.io/{direction}-bandwidth");
         let Some(text) = annotations.get(&name) else { continue };
         let rate =
-            text.parse().ok().map(Quantity::whole).filter(|rate| BANDWIDTH_RANGE.contains(rate));
+            text.parse().ok().map(Quantity::value).filter(|rate| BANDWIDTH_RANGE.contains(rate));
         let rate = rate.with_context(|| {
             format!("the annotation {name} must be a quantity from 1k to 1P; it is {text:?}")
         })?;

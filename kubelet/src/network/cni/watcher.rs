@@ -53,8 +53,7 @@ pub struct Watcher {
 /// The outcome of the latest STATUS.
 struct Status {
     network: Arc<Network>,
-    #[deprecated(note = "at=>checked_at")]
-    at: Instant,
+    checked_at: Instant,
     outcome: Result<(), NotReady>,
 }
 
@@ -80,8 +79,7 @@ impl Watcher {
 
     /// The message of the `NetworkReady` condition while the network is not ready.
     #[must_use]
-    #[deprecated(note = "problem=>not_ready_message")]
-    pub fn problem(&self) -> Option<String> {
+    pub fn not_ready_message(&self) -> Option<String> {
         self.network().err().map(|reason| reason.to_string())
     }
 
@@ -144,7 +142,9 @@ impl Watcher {
         latest: &mut Option<Status>,
     ) -> Result<Arc<Network>, NotReady> {
         let status = match latest.take() {
-            Some(status) if *status.network == network && status.at.elapsed() < STATUS_PERIOD => {
+            Some(status)
+                if *status.network == network && status.checked_at.elapsed() < STATUS_PERIOD =>
+            {
                 status
             }
             _ => {
@@ -152,7 +152,7 @@ impl Watcher {
                     .run_status(&network)
                     .await
                     .map_err(|error| NotReady::StatusFailed(format!("{error:#}")));
-                Status { network: Arc::new(network), at: Instant::now(), outcome }
+                Status { network: Arc::new(network), checked_at: Instant::now(), outcome }
             }
         };
         let status = latest.insert(status);

@@ -20,8 +20,8 @@ use rtnetlink::{
 use super::{Mode, mode::USE_VXLAN};
 use crate::network::{
     host_ports,
-    namespace::{add_address, find, index_of},
-    route_table::{self, Range},
+    namespace::{add_address, find_link_index, get_link_index},
+    route_table::{self, Destination},
     tunnel::{self, LocalEndpoint},
     wireguard,
 };
@@ -38,7 +38,7 @@ pub const PROBE_LABEL: &str = "lo:kontiki";
 
 /// The mode and the peer's address for each pod CIDR. `None` installs an unreachable route, so that
 /// traffic to the CIDR does not fall through to the default route.
-pub type Routes = BTreeMap<Range, Option<(Mode, IpAddr)>>;
+pub type Routes = BTreeMap<Destination, Option<(Mode, IpAddr)>>;
 
 /// A route that the kernel has accepted.
 struct InstalledRoute {
@@ -53,7 +53,7 @@ pub struct Kernel {
     handle: Handle,
     endpoint: LocalEndpoint,
     resynced_at: Option<Instant>,
-    routes: BTreeMap<Range, InstalledRoute>,
+    routes: BTreeMap<Destination, InstalledRoute>,
     /// The index of each tunnel's interface that has been set up since the last resync.
     interfaces: BTreeMap<Mode, u32>,
     /// Whether the tunnels' firewall rules are installed for the current nodes.
@@ -81,7 +81,7 @@ impl Kernel {
     }
 
     /// The tunnel of the route to `range`, if it has one.
-    pub fn tunnel_to(&self, range: Range) -> Option<Mode> {
+    pub fn tunnel_to(&self, range: Destination) -> Option<Mode> {
         self.routes.get(&range)?.tunnel
     }
 
@@ -96,7 +96,7 @@ impl Kernel {
         let is_due = (&endpoint.sources, endpoint.mtu)
             != (&self.endpoint.sources, self.endpoint.mtu)
             || self.resynced_at.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL)
-            || route_table::lacks(self.routes.keys().copied());
+            || route_table::is_any_missing(self.routes.keys().copied());
         self.endpoint = endpoint;
         if is_due {
             self.resynced_at = Some(Instant::now());
@@ -131,7 +131,7 @@ impl Kernel {
         if let Some(index) = self.interfaces.get(&mode) {
             return Ok(Some(*index));
         }
-        if find(&self.handle, name).await?.is_none() {
+        if find_link_index(&self.handle, name).await?.is_none() {
             let link = if mode == Mode::Wireguard {
                 LinkWireguard::new(name).build()
             } else {
@@ -145,7 +145,7 @@ impl Kernel {
         if mode == Mode::Wireguard {
             self.public_key = Some(wireguard::initialize().await?);
         }
-        let index = index_of(&self.handle, name).await?;
+        let index = get_link_index(&self.handle, name).await?;
         let up = self
             .handle
             .link()
@@ -168,7 +168,7 @@ impl Kernel {
     /// Deletes a tunnel's interface, so that it accepts no more traffic.
     pub async fn close_tunnel(&mut self, mode: Mode) -> Result<()> {
         if let Some(name) = mode.interface()
-            && let Some(index) = find(&self.handle, name).await?
+            && let Some(index) = find_link_index(&self.handle, name).await?
         {
             self.handle
                 .link()
@@ -197,7 +197,7 @@ impl Kernel {
     pub async fn set_routes(&mut self, desired: &Routes) -> Result<()> {
         // Unreachable and ordinary routes have different metrics and do not replace each other, so
         // delete a route whose type changes.
-        let is_obsolete = |range: &Range, route: &mut InstalledRoute| {
+        let is_obsolete = |range: &Destination, route: &mut InstalledRoute| {
             desired.get(range).is_none_or(|path| path.is_some() != route.requested.is_some())
         };
         for (_, route) in self.routes.extract_if(.., is_obsolete).collect::<Vec<_>>() {
@@ -237,7 +237,7 @@ impl Kernel {
     /// mode instead.
     async fn add_plain_route(
         &mut self,
-        range: Range,
+        range: Destination,
         path: Option<(Mode, IpAddr)>,
     ) -> Result<Option<Mode>> {
         let route = RouteMessageBuilder::<IpAddr>::new().destination_prefix(range.0, range.1)?;
@@ -262,7 +262,7 @@ impl Kernel {
     async fn add_tunnel_route(
         &mut self,
         tunnel: Mode,
-        range: Range,
+        range: Destination,
         path: (Mode, IpAddr),
     ) -> Result<()> {
         let interface = *self.interfaces.get(&tunnel).context("the tunnel has no interface")?;
@@ -285,7 +285,7 @@ impl Kernel {
 
     async fn install(
         &mut self,
-        range: Range,
+        range: Destination,
         requested: Option<(Mode, IpAddr)>,
         tunnel: Option<Mode>,
         message: RouteMessage,
@@ -298,7 +298,7 @@ impl Kernel {
     /// Adds the address that other nodes probe to `lo`. Host scope keeps the kernel from choosing
     /// it as the source of other traffic.
     async fn set_probe_address(&self) -> Result<()> {
-        let loopback = index_of(&self.handle, "lo").await?;
+        let loopback = get_link_index(&self.handle, "lo").await?;
         let label = AddressAttribute::Label(PROBE_LABEL.to_owned());
         if let Some(source) = self.endpoint.sources.iter().find(|source| source.is_ipv4()) {
             let mut request = self.handle.address().add(loopback, *source, 32).replace();
@@ -354,7 +354,7 @@ mod tests {
     use super::*;
     use crate::network::{
         addresses::PodRange,
-        namespace::{inside, on_thread, with_netlink},
+        namespace::{run_in_namespace, run_on_thread, with_netlink},
     };
 
     #[test]
@@ -370,7 +370,7 @@ mod tests {
             String::from_utf8(output.stdout).unwrap()
         };
         // The network namespace is destroyed when the thread exits.
-        on_thread(move || {
+        run_on_thread(move || {
             unshare(CloneFlags::CLONE_NEWNET)?;
             for step in [
                 "link add near type veth peer name far",
@@ -446,7 +446,7 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
     #[ignore = "needs root"]
     fn tunnel_reaches_nodes_on_other_links_and_drops_spoofed_packets() {
         // The network namespace is destroyed when the thread exits.
-        on_thread(|| {
+        run_on_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
             let node = || {
                 Command::new("unshare")
@@ -479,7 +479,7 @@ data, (address, _) = heard.recvfrom(99); print(data.decode(), address)"#;
                     Some((Mode::Auto, address(format!("10.{other}.0.5")))),
                 );
                 let namespace_path = format!("/proc/{}/ns/net", ids[local - 1]);
-                inside(namespace_path.as_ref(), async move |handle| {
+                run_in_namespace(namespace_path.as_ref(), async move |handle| {
                     let mut kernel = Kernel::new(handle);
                     kernel.update(endpoint).await?;
                     kernel.set_routes(&Routes::from([peer_route])).await

@@ -30,7 +30,9 @@ use self::{
     kernel::{Kernel, Routes},
     plan::{Announcement, Node, Peer},
 };
-use super::{addresses::PodRange, forwarding, namespace::mtu_of, tunnel::LocalEndpoint, wireguard};
+use super::{
+    addresses::PodRange, forwarding, namespace::get_link_mtu, tunnel::LocalEndpoint, wireguard,
+};
 
 /// Maximum interval between syncs, and the timeout of an API request during a sync.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
@@ -215,7 +217,7 @@ impl Router {
 
     /// Called on every sync, because a reload of the host's sysctl files may disable forwarding.
     fn enable_forwarding(&self) -> Result<()> {
-        forwarding::allow(forwarding::SYSCTL_ROOT.as_ref(), &self.options.addresses)
+        forwarding::enable(forwarding::SYSCTL_ROOT.as_ref(), &self.options.addresses)
             .context("enable IP forwarding")
     }
 
@@ -256,7 +258,7 @@ impl Router {
         // A deleted or invalid ConfigMap must not switch off encryption.
         let setting = setting.unwrap_or(local_node.mode());
         let peers = plan::peers(local_node, &addresses, setting, nodes.iter().map(|node| &**node));
-        let link_mtu = mtu_of(&self.handle, &addresses).await?;
+        let link_mtu = get_link_mtu(&self.handle, &addresses).await?;
         let mtu = |mode: Mode| plan::mtu(link_mtu, &addresses, &peers, mode.max(setting));
         let pod_mtu = |kernel: &Kernel| mtu(kernel.tunnels_in_use().pop_last().unwrap_or_default());
         publish(&state.mtu, Some(pod_mtu(&self.kernel)));

@@ -13,8 +13,7 @@ use super::{Mode, mode::USE_VXLAN, plan::Node};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Targets {
     /// The address at which this node is probed.
-    #[deprecated(note = "own=>local_address")]
-    pub own: Ipv4Addr,
+    pub local_address: Ipv4Addr,
     /// The other nodes, by probed address.
     pub peers: BTreeMap<Ipv4Addr, Target>,
     /// The packet size that each path must support; `None` if another program connects the nodes'
@@ -61,7 +60,7 @@ impl Targets {
                 Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
             },
         );
-        Some(Self { own: v4(local_address)?, peers: peers.collect(), mtu })
+        Some(Self { local_address: v4(local_address)?, peers: peers.collect(), mtu })
     }
 
     /// Describes the first failed path to a Ready node. Both ends produce the same text.

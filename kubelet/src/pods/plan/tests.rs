@@ -141,7 +141,10 @@ fn a_failed_teardown_is_retried_with_backoff_in_every_phase() {
         let mut worker_state = WorkerState::default();
         worker_state.teardown.record_failure(at(5), 1.0);
         let waiting = decide(&pod, observed, &worker_state);
-        assert!(waiting.actions.is_empty() && waiting.wake.is_some(), "{phase}: {waiting:?}");
+        assert!(
+            waiting.actions.is_empty() && waiting.next_sync_at.is_some(),
+            "{phase}: {waiting:?}"
+        );
         assert_eq!(
             plan(&pod, false, observed, &worker_state, at(6)).actions,
             std::slice::from_ref(&retry),
@@ -173,7 +176,7 @@ fn no_actions_are_planned_during_sandbox_backoff() {
     };
     let pod = pod(json!({}));
     let waiting = decide(&pod, &observed, &worker_state);
-    assert_eq!((waiting.actions, waiting.wake), (vec![], Some(at(7))));
+    assert_eq!((waiting.actions, waiting.next_sync_at), (vec![], Some(at(7))));
     let actions = plan(&pod, false, &observed, &worker_state, at(7)).actions;
     assert_eq!(actions, [Action::StopSandbox { id: "s".into() }]);
 }
@@ -215,7 +218,7 @@ fn repeated_failures_cause_crash_loop_backoff() {
         WorkerState { restarts: BTreeMap::from([("a".into(), 2)]), ..WorkerState::default() };
     let plan = decide(&pod, &observed, &worker_state);
     assert_eq!(plan.actions, []);
-    assert_eq!(plan.wake, Some(at(21)), "exit at second 1 plus a 20 s backoff");
+    assert_eq!(plan.next_sync_at, Some(at(21)), "exit at second 1 plus a 20 s backoff");
     let message = "back-off 20s restarting failed container=a pod=p_n(u)".to_owned();
     assert_eq!(plan.waiting["a"], Waiting::new(WaitingReason::CrashLoopBackOff, message));
 }

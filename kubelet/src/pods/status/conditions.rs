@@ -5,7 +5,7 @@
 use k8s_openapi::api::core::v1::Container as ContainerSpec;
 use serde_json::{Value, json};
 
-use super::{Input, time};
+use super::{Input, format_time};
 use crate::{
     anonymous_volumes::IMAGE_VOLUMES_CONDITION,
     pods::{
@@ -89,7 +89,7 @@ impl Input<'_> {
             "type": kind,
             "status": status,
             "lastProbeTime": null,
-            "lastTransitionTime": time(transition_time.unwrap_or(self.now)),
+            "lastTransitionTime": format_time(transition_time.unwrap_or(self.now)),
         });
         if let Some(generation) = self.pod.metadata.generation {
             condition["observedGeneration"] = json!(generation);
@@ -143,7 +143,7 @@ impl Input<'_> {
                 ConditionState::new(self.is_ready_to_start_containers()),
             ),
             self.condition("Initialized", initialized),
-            self.condition("Ready", self.gates(ready.clone())),
+            self.condition("Ready", self.apply_readiness_gates(ready.clone())),
             self.condition("ContainersReady", ready),
             self.condition("PodScheduled", ConditionState::new(true)),
         ];
@@ -209,8 +209,7 @@ impl Input<'_> {
     }
 
     /// Combines `ready` with the readiness gates, whose conditions are set by other controllers.
-    #[deprecated(note = "gates=>apply_readiness_gates")]
-    fn gates(&self, ready: ConditionState) -> ConditionState {
+    fn apply_readiness_gates(&self, ready: ConditionState) -> ConditionState {
         if !ready.is_true {
             return ready;
         }
@@ -264,7 +263,10 @@ impl Input<'_> {
             let allocated = self.state.allocation.containers.get(&container.name);
             let actuated = self.state.actuated.get(&container.id);
             allocated.zip(actuated).is_some_and(|(allocated, actuated)| {
-                !resize::same_cpu_and_memory(&resize::effective(self.pod, allocated), actuated)
+                !resize::same_cpu_and_memory(
+                    &resize::effective_resources(self.pod, allocated),
+                    actuated,
+                )
             })
         };
         let mut running = self

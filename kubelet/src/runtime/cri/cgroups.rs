@@ -29,7 +29,7 @@ pub(super) struct Cgroups<'a> {
 
 impl Cgroups<'_> {
     fn directory(&self, path: &str) -> Option<PathBuf> {
-        self.hierarchies.folder("memory", path)
+        self.hierarchies.directory("memory", path)
     }
 
     /// The name of a pod's cgroup, whichever QoS class the pod has.
@@ -87,13 +87,14 @@ impl Cri {
             .shared
             .options
             .hierarchies
-            .absolute(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
+            .absolute_path(&self.info()?.cgroup_driver.path(&config.cgroup_parent)))
     }
 
     pub(super) fn cgroup_features(&self) -> Result<CgroupFeatures, RuntimeError> {
         let hierarchies = &self.shared.options.hierarchies;
         let is_v2 = hierarchies.version() == Version::V2;
-        let pods = hierarchies.folder("memory", &self.info()?.cgroup_driver.path(QOS_CGROUPS[0]));
+        let pods =
+            hierarchies.directory("memory", &self.info()?.cgroup_driver.path(QOS_CGROUPS[0]));
         let swap_limit = if is_v2 { "memory.swap.max" } else { "memory.memsw.limit_in_bytes" };
         Ok(CgroupFeatures {
             is_v2,
@@ -109,7 +110,7 @@ impl Cri {
         let resources = config.resources.clone();
         self.with_cgroups("create the pod's cgroup", move |Cgroups { hierarchies, driver }| {
             driver.create(hierarchies, &name, &resources)?;
-            Ok(hierarchies.limit_huge_pages(&driver.path(&name), &resources.pages)?)
+            Ok(hierarchies.limit_huge_pages(&driver.path(&name), &resources.huge_pages)?)
         })
         .await
     }
@@ -262,7 +263,7 @@ fn convert_stats(stats: api::ContainerStats) -> ContainerStats {
     };
     ContainerStats {
         usage,
-        written_bytes: value(layer.used_bytes),
-        written_inodes: value(layer.inodes_used),
+        writable_layer_bytes: value(layer.used_bytes),
+        writable_layer_inodes: value(layer.inodes_used),
     }
 }

@@ -13,8 +13,8 @@ use crate::{
     network::{host_ports::HostPort, resolv_conf::ResolvConf},
     pods::config::IMAGE_LABEL,
     runtime::{
-        ContainerConfig, Device, ImageMount, Mount, Processes, Propagation, Resources,
-        SandboxConfig, Seccomp, masked_paths,
+        ContainerConfig, Device, ImageMount, Mount, PidMode, Propagation, Resources, SandboxConfig,
+        Seccomp, masked_paths,
     },
 };
 
@@ -52,9 +52,9 @@ pub(super) fn sandbox(
     labels.extend(identity.map(|(key, value)| (key.to_owned(), value.clone())));
     let ResolvConf { servers, searches, options } = ResolvConf::parse(&config.resolv_conf);
     let processes = match (config.host_pid, config.share_processes) {
-        (true, _) => Processes::Node,
-        (false, true) => Processes::Pod,
-        (false, false) => Processes::Own,
+        (true, _) => PidMode::Node,
+        (false, true) => PidMode::Pod,
+        (false, false) => Processes::Container,
     };
     let security_context = api::LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(config, &processes, first_host_id)),
@@ -98,7 +98,7 @@ pub(super) fn container(
         resources: Some(resources(&config.resources, cgroups)),
         security_context: Some(security_context(
             &config,
-            namespaces(sandbox, &config.processes, first_host_id),
+            namespaces(sandbox, &config.pid_mode, first_host_id),
             image_user,
         )),
     };
@@ -224,16 +224,16 @@ fn id_mappings(first_host_id: Option<u32>) -> Vec<api::IdMapping> {
 
 fn namespaces(
     sandbox: &SandboxConfig,
-    processes: &Processes,
+    processes: &PidMode,
     first_host_id: Option<u32>,
 ) -> api::NamespaceOption {
     let mode =
         |is_host: bool| i32::from(if is_host { NamespaceMode::Node } else { NamespaceMode::Pod });
     let (pid, target) = match processes {
-        Processes::Own => (NamespaceMode::Container, ""),
-        Processes::Pod => (NamespaceMode::Pod, ""),
-        Processes::Node => (NamespaceMode::Node, ""),
-        Processes::Of(id) => (NamespaceMode::Target, id.as_str()),
+        Processes::Container => (NamespaceMode::Container, ""),
+        PidMode::Pod => (NamespaceMode::Pod, ""),
+        PidMode::Node => (NamespaceMode::Node, ""),
+        Processes::Target(id) => (NamespaceMode::Target, id.as_str()),
     };
     let uids = id_mappings(first_host_id);
     let gids = id_mappings(first_host_id);
@@ -317,7 +317,7 @@ fn limits(resources: &Resources) -> api::LinuxContainerResources {
 fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContainerResources {
     let pages = |size: &u64| api::HugepageLimit {
         page_size: huge_pages::cgroup_name(*size),
-        limit: resources.pages.get(size).copied().unwrap_or(0),
+        limit: resources.huge_pages.get(size).copied().unwrap_or(0),
     };
     let unified = [
         (cgroups.is_v2 && !resources.single_process_oom_kill)

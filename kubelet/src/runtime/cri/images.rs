@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use super::{Cri, REQUEST_TIMEOUT, api, config, pod_cache::CachedPod};
 use crate::{
-    images::{Found, name},
+    images::{BeforeCommit, name},
     runtime::{Image, ImageService, ImageVolume, RegistryAuth, RuntimeError, SandboxConfig},
 };
 
@@ -76,7 +76,7 @@ pub(super) fn spec(image: &str) -> Option<api::ImageSpec> {
     let completed =
         name::parse(image).ok().filter(|_| !is_id).map(|reference| match reference.digest() {
             Some(digest) => format!("{}@{digest}", name::repository(&reference)),
-            None => name::tagged(&reference).unwrap_or_else(|| name::repository(&reference)),
+            None => name::tagged_name(&reference).unwrap_or_else(|| name::repository(&reference)),
         });
     Some(api::ImageSpec {
         image: completed.unwrap_or_else(|| image.to_owned()),
@@ -147,7 +147,7 @@ impl ImageService for Cri {
         image: &str,
         auth: Option<&RegistryAuth>,
         sandbox: &SandboxConfig,
-        on_resolved: &Found<'_>,
+        on_resolved: &BeforeCommit<'_>,
     ) -> Result<String, RuntimeError> {
         let repository = name::repository(&name::parse(image)?);
         // The semaphore is never closed.

@@ -35,7 +35,7 @@ impl Cri {
             .collect();
         // Drop the reservations that the cache already accounts for.
         reserved.retain(|range_start| !used.contains(range_start));
-        let range_start = users::free(&(&used | &reserved), rand::random());
+        let range_start = users::find_free_range(&(&used | &reserved), rand::random());
         let range_start = range_start.ok_or_else(|| {
             failed("create sandbox", "the node has no free user ID range for the pod")
         })?;

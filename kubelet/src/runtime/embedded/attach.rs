@@ -22,7 +22,7 @@ use super::{
     records::ContainerRecord,
 };
 use crate::{
-    network::namespace::on_thread,
+    network::namespace::run_on_thread,
     runtime::{ExecSession, RuntimeError},
 };
 
@@ -61,7 +61,7 @@ impl Embedded {
                         terminal_channels(Arc::new(register_async(terminal)?), stdin);
                     (input, Some(resize))
                 }
-                Some(input) if stdin => (Some(self.input(input, &record)?), None),
+                Some(input) if stdin => (Some(self.stdin_channel(input, &record)?), None),
                 _ => (None, None),
             };
             // As in containerd, closing stdin ends the session, except for a `stdinOnce` container
@@ -82,8 +82,7 @@ impl Embedded {
 
     /// A channel to the container's stdin. With `stdinOnce`, stdin is closed permanently when the
     /// first client detaches.
-    #[deprecated(note = "input=>stdin_channel")]
-    fn input(
+    fn stdin_channel(
         &self,
         input: OwnedFd,
         record: &ContainerRecord,
@@ -138,7 +137,7 @@ impl Embedded {
             .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {sandbox}")))?;
         let connected = blocking("forward port", move || {
             let namespace = format!("/proc/{}/ns/net", record.shim_pid);
-            on_thread(move || {
+            run_on_thread(move || {
                 setns(
                     File::open(&namespace).context("open the pod's network namespace")?,
                     CloneFlags::CLONE_NEWNET,

@@ -28,7 +28,7 @@ use crate::{
         table::{self, Version},
     },
     images::ImageRecord,
-    runtime::{ContainerConfig, ContainerState, Processes, Resources, RuntimeError},
+    runtime::{ContainerConfig, ContainerState, PidMode, Resources, RuntimeError},
 };
 
 /// How long to wait for a container to exit after SIGKILL.
@@ -75,7 +75,7 @@ impl Embedded {
             tty: config.tty,
             stdin: config.stdin,
             stdin_once: config.stdin_once,
-            shares_processes: config.processes != Processes::Own,
+            shares_processes: config.pid_mode != Processes::Container,
             user: None,
         };
         let runtime = self.clone();
@@ -140,7 +140,7 @@ impl Embedded {
     ) -> anyhow::Result<ContainerRecord> {
         anyhow::ensure!(!spec::command(&image.config, config).is_empty(), "no command specified");
         let options = &self.shared.options;
-        let directory = options.container(&record.sandbox_id, &record.id);
+        let directory = options.bundle_dir(&record.sandbox_id, &record.id);
         let root = directory.join("rootfs");
         fs::create_dir_all(&root).context("create the container's directory")?;
         records::write(&directory, record)?;
@@ -153,7 +153,9 @@ impl Embedded {
             config.resources.oom_score_adj.map(|score| score.max(lowest_oom_score()));
         let user_namespace = sandbox
             .first_host_id
-            .map(|first_host_id| UserNamespace::of(&options.sandbox(&sandbox.id), first_host_id))
+            .map(|first_host_id| {
+                UserNamespace::open(&options.sandbox_dir(&sandbox.id), first_host_id)
+            })
             .transpose()?;
         if let Some(user_namespace) = &user_namespace {
             user_namespace.idmap_mounts(&mut config.mounts, &directory.join("mounts"))?;
@@ -170,15 +172,20 @@ impl Embedded {
             device_nodes = devices::with_host_devices(Path::new("/dev"), device_nodes);
         }
         let has_device_rules = !config.privileged && !crate::user_namespace::is_inside();
-        settings.extend(table::container(version, !has_device_rules, &rules, &config.resources));
+        settings.extend(table::container_settings(
+            version,
+            !has_device_rules,
+            &rules,
+            &config.resources,
+        ));
         options.hierarchies.create(&record.cgroup, &settings)?;
-        options.hierarchies.limit_huge_pages(&record.cgroup, &config.resources.pages)?;
+        options.hierarchies.limit_huge_pages(&record.cgroup, &config.resources.huge_pages)?;
         if version == Version::V2 && has_device_rules {
             let group = options
                 .hierarchies
-                .folder("devices", &record.cgroup)
+                .directory("devices", &record.cgroup)
                 .context("find the container's cgroup")?;
-            restrict(&group, table::devices(&rules))
+            restrict(&group, table::device_rules(&rules))
                 .context("restrict the container's device access")?;
         }
         let layers: Vec<PathBuf> =
@@ -191,7 +198,7 @@ impl Embedded {
             Some(user_namespace) => user_namespace.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,
         }
-        let paths = volumes::needed(&image.config.volumes, &config.mounts);
+        let paths = volumes::unmounted_paths(&image.config.volumes, &config.mounts);
         let mut anonymous = volumes::create(
             &paths,
             &root,
@@ -212,25 +219,27 @@ impl Embedded {
         };
         let passwd = rootfs::read_inside(&root, "etc/passwd");
         let group = rootfs::read_inside(&root, "etc/group");
-        let mut user = rootfs::user(&requested, &passwd, &group)?;
+        let mut user = rootfs::resolve_user(&requested, &passwd, &group)?;
         if let Some(gid) = config.run_as_group {
             user.gid = u32::try_from(gid).context("runAsGroup is not a valid group ID")?;
         }
         let host = spec::HostContext {
             root: &root,
-            shared_memory: &options.sandbox(&record.sandbox_id).join("shm"),
-            cgroup: &options.hierarchies.absolute(&record.cgroup),
+            shared_memory: &options.sandbox_dir(&record.sandbox_id).join("shm"),
+            cgroup: &options.hierarchies.absolute_path(&record.cgroup),
             hostname: &sandbox.hostname,
-            users: user_namespace.as_ref().map(|user_namespace| user_namespace.path.as_path()),
-            processes: self.processes(&record.sandbox_id, &config.processes)?,
+            user_namespace: user_namespace
+                .as_ref()
+                .map(|user_namespace| user_namespace.path.as_path()),
+            pid_namespace: self.pid_namespace(&record.sandbox_id, &config.pid_mode)?,
             has_cgroup_namespace: version == Version::V2 && !config.privileged,
-            groups: if version == Version::V1 {
-                options.hierarchies.named(&record.cgroup)
+            v1_cgroups: if version == Version::V1 {
+                options.hierarchies.directories_by_name(&record.cgroup)
             } else {
                 Vec::new()
             },
             capabilities: bounding_capabilities(),
-            seccomp: seccomp::local(&config.seccomp)?,
+            seccomp: seccomp::load_localhost_profile(&config.seccomp)?,
             shim: &options.shim,
             thermal_paths: crate::runtime::masked_paths::thermal(),
             devices: device_nodes,
@@ -244,15 +253,14 @@ impl Embedded {
         Ok(record)
     }
 
-    #[deprecated(note = "processes=>pid_namespace")]
-    fn processes(&self, sandbox: &str, requested: &Processes) -> anyhow::Result<PidNamespace> {
+    fn pid_namespace(&self, sandbox: &str, requested: &PidMode) -> anyhow::Result<PidNamespace> {
         Ok(match requested {
-            Processes::Own => PidNamespace::New,
-            Processes::Node => PidNamespace::Node,
-            Processes::Pod => {
-                PidNamespace::Joined(self.shared.options.sandbox(sandbox).join(PID_NAMESPACE))
+            Processes::Container => PidNamespace::New,
+            PidMode::Node => PidNamespace::Node,
+            PidMode::Pod => {
+                PidNamespace::Joined(self.shared.options.sandbox_dir(sandbox).join(PID_NAMESPACE))
             }
-            Processes::Of(id) => {
+            Processes::Target(id) => {
                 let target = self
                     .shared
                     .state
@@ -279,7 +287,7 @@ impl Embedded {
             .state
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
-        self.limit(record.cgroup, resources).await
+        self.update_cgroup(record.cgroup, resources).await
     }
 
     /// Sets a container's cpuset.
@@ -297,8 +305,7 @@ impl Embedded {
     }
 
     /// Writes limits to a cgroup. Absent limits are written as unlimited, to clear previous values.
-    #[deprecated(note = "limit=>update_cgroup")]
-    pub(super) async fn limit(
+    pub(super) async fn update_cgroup(
         &self,
         cgroup: String,
         resources: Resources,
@@ -306,7 +313,8 @@ impl Embedded {
         let runtime = self.clone();
         blocking("update resources", move || {
             let hierarchies = &runtime.shared.options.hierarchies;
-            Ok(hierarchies.apply(&cgroup, &table::update(hierarchies.version(), &resources))?)
+            Ok(hierarchies
+                .apply(&cgroup, &table::update_settings(hierarchies.version(), &resources))?)
         })
         .await
     }
@@ -314,7 +322,7 @@ impl Embedded {
     /// Removes the cgroups of a pod's exited containers. In cgroup v1, the pod's limits cannot be
     /// lowered below those of its children, even empty ones.
     pub(super) async fn remove_exited_cgroups(&self, pod_uid: &str) -> Result<(), RuntimeError> {
-        let (_, containers) = self.shared.state.of_pod(pod_uid);
+        let (_, containers) = self.shared.state.pod_state(pod_uid);
         let exited =
             containers.iter().filter(|container| container.state == ContainerState::Exited);
         let records: Vec<_> =
@@ -335,13 +343,13 @@ impl Embedded {
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let options = &self.shared.options;
-        let directory = options.container(&record.sandbox_id, id);
+        let directory = options.bundle_dir(&record.sandbox_id, id);
         let request = StartContainer {
             id: id.to_owned(),
             bundle: directory.clone(),
             log_path: record.log_path.clone(),
             status_path: directory.join("status.json"),
-            memory_cgroup: options.hierarchies.folder("memory", &record.cgroup),
+            memory_cgroup: options.hierarchies.directory("memory", &record.cgroup),
             tty: record.tty,
             stdin: record.stdin,
             shares_processes: record.shares_processes,
@@ -446,10 +454,10 @@ impl Embedded {
         let record = record.clone();
         blocking("remove container", move || {
             let options = &runtime.shared.options;
-            let directory = options.container(&record.sandbox_id, &record.id);
+            let directory = options.bundle_dir(&record.sandbox_id, &record.id);
             options.hierarchies.remove(&record.cgroup)?;
             rootfs::unmount_below(&directory)?;
-            rootfs::remove_directory(&options.writable(&record.id))?;
+            rootfs::remove_directory(&options.writable_dir(&record.id))?;
             Ok(rootfs::remove_directory(&directory)?)
         })
         .await

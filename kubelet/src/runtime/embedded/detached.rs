@@ -120,7 +120,7 @@ async fn wait_for_exit(shim: &Shim, id: &str) -> Result<(), RuntimeError> {
     tokio::select! {
         () = exited.notified() => Ok(()),
         // A shim removes its socket and disconnects once all its containers have exited.
-        listened = shim.listen(on_status) => match listened {
+        listened = shim.watch(on_status) => match listened {
             Err(error) if shim.has_socket() => Err(failed("stop container", error)),
             _ => Ok(()),
         },

@@ -56,9 +56,9 @@ use super::{
 };
 use crate::{
     cgroups::{CgroupDriver, Hierarchies},
-    images::{Found, ImageRecord, ImageStore, Puller},
+    images::{BeforeCommit, ImageRecord, ImageStore, Puller},
     network::{
-        addresses::{Addresses, PodRange},
+        addresses::{IpAllocator, PodRange},
         cni,
         host_ports::HostPort,
     },
@@ -105,8 +105,7 @@ pub struct Options {
     /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<crate::network::load_balancers::LoopbackRange>,
     /// Flushes stale UDP conntrack entries.
-    #[deprecated(note = "forget=>flush_conntrack")]
-    pub forget: FlushConntrack,
+    pub flush_conntrack: FlushConntrack,
 }
 
 /// The embedded runtime.
@@ -118,16 +117,14 @@ pub struct Embedded {
 struct Shared {
     options: Options,
     state: Arc<State>,
-    addresses: Mutex<Addresses>,
+    addresses: Mutex<IpAllocator>,
     cni: Arc<cni::Manager>,
     /// Watches the CNI network configuration; `None` if CNI is disabled.
     cni_network: Option<Arc<cni::Watcher>>,
     /// The first host ID of each range allocated to a pod's user namespace.
-    #[deprecated(note = "users=>id_ranges")]
-    users: Mutex<BTreeSet<u32>>,
+    id_ranges: Mutex<BTreeSet<u32>>,
     /// Held while the hostPort nftables table is replaced.
-    #[deprecated(note = "host_ports=>host_ports_lock")]
-    host_ports: Mutex<()>,
+    host_ports_lock: Mutex<()>,
     /// Writable layers that had no container at startup, as after a reboot. They stay until the
     /// kubelet knows its pods.
     orphaned_layers: Mutex<Vec<PathBuf>>,
@@ -167,8 +164,8 @@ impl Embedded {
             options,
             state: Arc::new(State::new()),
             addresses: Mutex::default(),
-            users: Mutex::default(),
-            host_ports: Mutex::default(),
+            id_ranges: Mutex::default(),
+            host_ports_lock: Mutex::default(),
             orphaned_layers: Mutex::default(),
         };
         let runtime = Self { shared: Arc::new(shared) };
@@ -222,7 +219,7 @@ impl RuntimeService for Embedded {
     }
 
     async fn pod_state(&self, uid: &str) -> Result<(Vec<Sandbox>, Vec<Container>), RuntimeError> {
-        Ok(self.shared.state.of_pod(uid))
+        Ok(self.shared.state.pod_state(uid))
     }
 
     async fn list_sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError> {
@@ -337,7 +334,7 @@ impl ImageService for Embedded {
         image: &str,
         auth: Option<&RegistryAuth>,
         _sandbox: &SandboxConfig,
-        on_resolved: &Found<'_>,
+        on_resolved: &BeforeCommit<'_>,
     ) -> Result<String, RuntimeError> {
         if image == crate::images::demo::NAME {
             let shared = Arc::clone(&self.shared);
@@ -403,7 +400,7 @@ impl CgroupManager for Embedded {
             .sandbox(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("sandbox {id}")))?;
         self.remove_exited_cgroups(&record.pod_uid).await?;
-        self.limit(record.cgroup, resources).await
+        self.update_cgroup(record.cgroup, resources).await
     }
 
     async fn limit_parent_cgroup(

@@ -22,20 +22,17 @@ pub fn sandbox_directory(run_dir: &Path, id: &str) -> PathBuf {
 
 impl Options {
     /// A sandbox's directory. It does not survive a reboot.
-    #[deprecated(note = "sandbox=>sandbox_dir")]
-    pub(super) fn sandbox(&self, id: &str) -> PathBuf {
+    pub(super) fn sandbox_dir(&self, id: &str) -> PathBuf {
         sandbox_directory(&self.run, id)
     }
 
     /// A container's bundle directory, inside its sandbox's directory.
-    #[deprecated(note = "container=>bundle_dir")]
-    pub(super) fn container(&self, sandbox: &str, id: &str) -> PathBuf {
-        self.sandbox(sandbox).join("containers").join(id)
+    pub(super) fn bundle_dir(&self, sandbox: &str, id: &str) -> PathBuf {
+        self.sandbox_dir(sandbox).join("containers").join(id)
     }
 
     /// The on-disk directory of a container's writable layer.
-    #[deprecated(note = "writable=>writable_dir")]
-    pub(super) fn writable(&self, id: &str) -> PathBuf {
+    pub(super) fn writable_dir(&self, id: &str) -> PathBuf {
         self.data.join("containers").join(id)
     }
 }

@@ -43,7 +43,7 @@ impl Embedded {
                 let maps_ports = self
                     .shared
                     .cni
-                    .chain(watcher, &record.id, record.shim_pid, config, &addresses)
+                    .add_chained(watcher, &record.id, record.shim_pid, config, &addresses)
                     .await;
                 if maps_ports.map_err(|error| failed("set up the pod network", error))? {
                     record.host_ports.clear();
@@ -58,7 +58,7 @@ impl Embedded {
         if !self.has_external_network() && self.shared.options.pod_ranges.borrow().is_empty() {
             return Some("the node has no pod addresses yet".to_owned());
         }
-        self.shared.cni_network.as_ref()?.problem()
+        self.shared.cni_network.as_ref()?.not_ready_message()
     }
 
     /// Whether CNI plugins replace the built-in pod network.

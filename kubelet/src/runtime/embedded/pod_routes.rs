@@ -13,7 +13,7 @@ use crate::network::{pod, route_table};
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
 
 /// The route destinations of these sandboxes.
-fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::Range> {
+fn ranges(pods: &[(String, Vec<IpAddr>)]) -> impl Iterator<Item = route_table::Destination> {
     pods.iter().flat_map(|(_, addresses)| addresses).map(|address| (*address, 32))
 }
 
@@ -26,7 +26,7 @@ impl Embedded {
         let is_foreign = |address: &IpAddr| {
             ranges.iter().any(|range| range.has_same_family(address) && !range.contains(*address))
         };
-        for (id, addresses) in state.connected() {
+        for (id, addresses) in state.veth_sandboxes() {
             if addresses.iter().any(is_foreign) {
                 state.retire(&id);
             }
@@ -39,12 +39,13 @@ impl Embedded {
         let mut last_error = String::new();
         loop {
             self.retire_unreachable_sandboxes();
-            let pods = self.shared.state.connected();
+            let pods = self.shared.state.veth_sandboxes();
             let is_due =
                 last_applied.is_none_or(|last_applied| last_applied.elapsed() >= RESYNC_PERIOD);
             let node_addresses = self.shared.options.node_addresses.clone();
             let restored = blocking("restore pod routes", move || {
-                let is_needed = !pods.is_empty() && (is_due || route_table::lacks(ranges(&pods)));
+                let is_needed =
+                    !pods.is_empty() && (is_due || route_table::is_any_missing(ranges(&pods)));
                 if is_needed {
                     pod::restore_routes(pods, node_addresses)?;
                 }

@@ -35,16 +35,16 @@ impl Embedded {
     ) -> Result<PathBuf> {
         let options = &self.shared.options;
         let Some(key) = record.labels.get(RETAINED_LAYER) else {
-            return Ok(options.writable(&record.id));
+            return Ok(options.writable_dir(&record.id));
         };
         // A directory can be the upper layer of only one mount.
-        let (_, containers) = self.shared.state.of_pod(pod_uid);
+        let (_, containers) = self.shared.state.pod_state(pod_uid);
         for previous in containers
             .iter()
             .filter(|other| other.name == record.name && other.state != ContainerState::Running)
         {
             rootfs::unmount_below(
-                &options.container(&previous.sandbox_id, &previous.id).join("rootfs"),
+                &options.bundle_dir(&previous.sandbox_id, &previous.id).join("rootfs"),
             )?;
         }
         Ok(options.retained_layers().join(key))
@@ -64,7 +64,7 @@ impl Embedded {
                     error = format!("{error:#}"),
                     "cannot retain a writable layer"
                 );
-                unused.retain(|orphan| *orphan != options.writable(&previous.id));
+                unused.retain(|orphan| *orphan != options.writable_dir(&previous.id));
             }
             // The layer is missing until its pod has had a container here.
             let _ = File::open(&directory)
@@ -88,7 +88,7 @@ impl Embedded {
     /// the directories.
     fn adopt_layer(&self, previous: &PreviousContainer, target: &Path) -> Result<()> {
         let options = &self.shared.options;
-        let source = options.writable(&previous.id);
+        let source = options.writable_dir(&previous.id);
         // The ID comes from the pod's status, and must not name another directory.
         if previous.id.len() != 64
             || !previous.id.bytes().all(|byte| byte.is_ascii_hexdigit())
@@ -99,7 +99,7 @@ impl Embedded {
         let image =
             options.images.find(&previous.image).context("the container's image is missing")?;
         let mount = |path: &PathBuf| Mount { container_path: path.clone(), ..Mount::default() };
-        let paths = volumes::needed(
+        let paths = volumes::unmounted_paths(
             &image.config.volumes,
             &previous.mount_points.iter().map(mount).collect::<Vec<_>>(),
         );

@@ -45,7 +45,7 @@ pub fn mount_overlay(layers: &[PathBuf], writable: &Path, root: &Path, owner: u3
     if let Some(empty) = &empty {
         fs::create_dir_all(empty).with_context(|| format!("create {}", empty.display()))?;
     }
-    stack(
+    mount_layers(
         empty.iter().chain(layers),
         &[("upperdir", &upper), ("workdir", &work)],
         root,
@@ -62,7 +62,7 @@ pub fn mount_read_only(layers: &[PathBuf], target: &Path) -> Result<()> {
     // Without an upper directory, overlayfs requires two lower ones, so add an empty bottom layer.
     let empty = target.with_extension("empty");
     fs::create_dir_all(&empty).with_context(|| format!("create {}", empty.display()))?;
-    stack(std::iter::once(&empty).chain(layers), &[], target, MsFlags::MS_RDONLY)
+    mount_layers(std::iter::once(&empty).chain(layers), &[], target, MsFlags::MS_RDONLY)
 }
 
 /// Mounts an overlay of `layers`, lowest first. `extra_directories` maps further mount options,
@@ -70,8 +70,7 @@ pub fn mount_read_only(layers: &[PathBuf], target: &Path) -> Result<()> {
 ///
 /// Mount options are limited to one page, which about thirty layer paths would fill, so directories
 /// are passed as `/proc/self/fd` paths.
-#[deprecated(note = "stack=>mount_layers")]
-pub fn stack<'a>(
+pub fn mount_layers<'a>(
     layers: impl DoubleEndedIterator<Item = &'a PathBuf>,
     extra_directories: &[(&str, &PathBuf)],
     target: &Path,
@@ -122,7 +121,7 @@ pub fn mount_shared_memory(target: &Path) -> Result<()> {
 
 /// Lazily unmounts everything at or below `directory`.
 pub fn unmount_below(directory: &Path) -> Result<()> {
-    for point in mount_table::points_below(directory)?.iter().rev() {
+    for point in mount_table::mount_points_below(directory)?.iter().rev() {
         match umount2(point, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::errno::Errno::EINVAL | nix::errno::Errno::ENOENT) => {}
             Err(errno) => {
@@ -150,8 +149,7 @@ pub struct User {
 
 /// Resolves `user` or `user:group`, each a name or a number, against the texts of `/etc/passwd` and
 /// `/etc/group`.
-#[deprecated(note = "user=>resolve_user")]
-pub fn user(user_spec: &str, passwd: &str, group: &str) -> Result<User> {
+pub fn resolve_user(user_spec: &str, passwd: &str, group: &str) -> Result<User> {
     let (name, group_name) =
         user_spec.split_once(':').map_or((user_spec, None), |(name, group)| (name, Some(group)));
     let users = parse_entries(passwd);
@@ -257,7 +255,7 @@ mod tests {
             ("5000:6000", (5000, 6000, "/", vec![])),
         ];
         for (user_spec, (uid, gid, home, groups)) in cases {
-            let found = user(user_spec, PASSWD, GROUP).unwrap();
+            let found = resolve_user(user_spec, PASSWD, GROUP).unwrap();
             assert_eq!(
                 (found.uid, found.gid, found.home.as_str(), found.groups),
                 (uid, gid, home, groups),
@@ -265,7 +263,7 @@ mod tests {
             );
         }
         for wrong in ["nobody-here", "nginx:nothing", "-1", "4294967296", "0:2147483648", "1:2:3"] {
-            assert!(user(wrong, PASSWD, GROUP).is_err(), "{wrong}");
+            assert!(resolve_user(wrong, PASSWD, GROUP).is_err(), "{wrong}");
         }
     }
 
@@ -316,7 +314,8 @@ mod tests {
 
     #[test]
     fn numeric_user_is_never_looked_up_as_a_name() {
-        let found = user("1000:2000", "1000:x:0:0::/root:/bin/sh\n", "2000:x:0:\n").unwrap();
+        let found =
+            resolve_user("1000:2000", "1000:x:0:0::/root:/bin/sh\n", "2000:x:0:\n").unwrap();
         assert_eq!((found.uid, found.gid), (1000, 2000));
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn now() -> i64 {
 
 impl Embedded {
     pub(super) fn shim(&self, sandbox: &str) -> Shim {
-        Shim::new(self.shared.options.sandbox(sandbox))
+        Shim::new(self.shared.options.sandbox_dir(sandbox))
     }
 
     /// Creates a sandbox, rolling back on failure.
@@ -104,7 +104,7 @@ impl Embedded {
         record: &mut SandboxRecord,
         config: &SandboxConfig,
     ) -> Result<(), RuntimeError> {
-        let directory = self.shared.options.sandbox(&record.id);
+        let directory = self.shared.options.sandbox_dir(&record.id);
         let runtime = self.clone();
         let initial_record = record.clone();
         let resources = config.resources.clone();
@@ -123,7 +123,7 @@ impl Embedded {
                 &initial_record.cgroup,
                 &table::limits(hierarchies.version(), &resources),
             )?;
-            hierarchies.limit_huge_pages(&initial_record.cgroup, &resources.pages)?;
+            hierarchies.limit_huge_pages(&initial_record.cgroup, &resources.huge_pages)?;
             if host_ipc {
                 std::os::unix::fs::symlink("/dev/shm", path.join("shm"))
                     .context("link the node's /dev/shm")?;
@@ -156,7 +156,7 @@ impl Embedded {
         if has_ports {
             self.sync_host_ports(Some(record.clone())).await?;
         }
-        self.listen(id);
+        self.watch_shim(id);
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Embedded {
         let runtime = self.clone();
         blocking("set up host ports", move || {
             // Serialize updates, so that the newest state is applied last.
-            let _guard = runtime.shared.host_ports.lock();
+            let _guard = runtime.shared.host_ports_lock.lock();
             let ports = runtime.shared.state.host_ports();
             let options = &runtime.shared.options;
             let ruleset = runtime.host_port_rules(&ports);
@@ -181,7 +181,7 @@ impl Embedded {
                 if added.has_veth() {
                     host_ports::allow_loopback(&pod::host_interface(&added.id))?;
                 }
-                (options.forget)(&ports);
+                (options.flush_conntrack)(&ports);
             }
             Ok(())
         })
@@ -201,7 +201,7 @@ impl Embedded {
     /// Whether the kernel's hostPort rules exactly match the current host ports. Performs blocking
     /// I/O.
     fn has_host_port_rules(&self) -> anyhow::Result<bool> {
-        let _lock = self.shared.host_ports.lock();
+        let _lock = self.shared.host_ports_lock.lock();
         let ports = self.shared.state.host_ports();
         if ports.is_empty() {
             Ok(!host_ports::is_installed()?)
@@ -238,13 +238,12 @@ impl Embedded {
     }
 
     /// Spawns a task that receives the shim's events until it exits.
-    #[deprecated(note = "listen=>watch_shim")]
-    fn listen(&self, id: String) {
+    fn watch_shim(&self, id: String) {
         let shim = self.shim(&id);
         let state = self.shared.state.clone();
         let cni = self.shared.cni.clone();
         tokio::spawn(async move {
-            if let Err(error) = shim.listen(|status| state.update_status(status)).await {
+            if let Err(error) = shim.watch(|status| state.update_status(status)).await {
                 tracing::debug!(
                     sandbox = id,
                     error = format!("{error:#}"),
@@ -259,8 +258,8 @@ impl Embedded {
     }
 
     fn allocate_id_range(&self) -> Result<u32, RuntimeError> {
-        let mut in_use = self.shared.users.lock();
-        let range_start = users::free(&in_use, rand::random());
+        let mut in_use = self.shared.id_ranges.lock();
+        let range_start = users::find_free_range(&in_use, rand::random());
         let range_start = range_start.ok_or_else(|| {
             failed("create sandbox", "the node has no free user ID range for the pod")
         })?;
@@ -270,7 +269,7 @@ impl Embedded {
 
     fn release_id_range(&self, range_start: Option<u32>) {
         if let Some(range_start) = range_start {
-            self.shared.users.lock().remove(&range_start);
+            self.shared.id_ranges.lock().remove(&range_start);
         }
     }
 
@@ -280,7 +279,7 @@ impl Embedded {
         if ranges.is_empty() {
             return Err(failed("set up the pod network", "the node has no pod CIDR yet"));
         }
-        let allocated = self.shared.addresses.lock().take(&ranges, sandbox);
+        let allocated = self.shared.addresses.lock().allocate(&ranges, sandbox);
         allocated
             .ok_or_else(|| failed("set up the pod network", "the node has no free pod address"))
     }
@@ -295,7 +294,7 @@ impl Embedded {
             }
             let exited = self.wait_for_shim(id);
             if tokio::time::timeout(STOP_TIMEOUT, exited).await.is_err() {
-                kill_shim(&record, &self.shared.options.sandbox(id));
+                kill_shim(&record, &self.shared.options.sandbox_dir(id));
             }
         }
         self.shared.state.record_shim_exit(id);
@@ -332,7 +331,7 @@ impl Embedded {
                 pod::disconnect(pod::host_interface(&record.id))?;
             }
             // Kill any processes that the shim left behind.
-            for container in runtime.shared.state.containers_of(&record.id) {
+            for container in runtime.shared.state.sandbox_containers(&record.id) {
                 runtime.shared.options.hierarchies.kill(&container.cgroup);
             }
             runtime.shared.addresses.lock().release(record.addresses(), &record.id);
@@ -346,7 +345,7 @@ impl Embedded {
     /// Removes a stopped sandbox and its containers.
     pub(super) async fn delete_sandbox(&self, id: &str) -> Result<(), RuntimeError> {
         let Some(record) = self.shared.state.sandbox(id) else { return Ok(()) };
-        for container in self.shared.state.containers_of(id) {
+        for container in self.shared.state.sandbox_containers(id) {
             self.delete_container(&container.id).await?;
         }
         self.clean_up_sandbox(&record).await?;
@@ -356,7 +355,7 @@ impl Embedded {
 
     /// Removes all resources of a sandbox, even a partially created one.
     async fn clean_up_sandbox(&self, record: &SandboxRecord) -> Result<(), RuntimeError> {
-        let directory = self.shared.options.sandbox(&record.id);
+        let directory = self.shared.options.sandbox_dir(&record.id);
         kill_shim(record, &directory);
         self.release_network_and_processes(record).await?;
         let runtime = self.clone();
@@ -407,15 +406,18 @@ impl Embedded {
                     }
                 }
             }
-            self.shared.addresses.lock().note(&record.addresses().collect::<Vec<_>>(), &record.id);
-            self.shared.users.lock().extend(record.first_host_id);
+            self.shared
+                .addresses
+                .lock()
+                .mark_allocated(&record.addresses().collect::<Vec<_>>(), &record.id);
+            self.shared.id_ranges.lock().extend(record.first_host_id);
             let alive = dir.join(SOCKET).exists() && is_shim(record.shim_pid, &dir);
             let id = record.id.clone();
             self.shared.state.add_sandbox(record, alive);
             self.restore_containers(&dir);
             if alive {
                 self.shared.cni.adopt(&id);
-                self.listen(id);
+                self.watch_shim(id);
             } else {
                 self.shared.state.record_shim_exit(&id);
             }

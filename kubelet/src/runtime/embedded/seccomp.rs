@@ -137,8 +137,7 @@ pub fn profile(
 }
 
 /// Loads the container's Localhost profile, if it has one.
-#[deprecated(note = "local=>load_localhost_profile")]
-pub fn local(seccomp: &Seccomp) -> anyhow::Result<Option<Value>> {
+pub fn load_localhost_profile(seccomp: &Seccomp) -> anyhow::Result<Option<Value>> {
     let Seccomp::Localhost(path) = seccomp else { return Ok(None) };
     let read =
         |path: &Path| -> anyhow::Result<Value> { Ok(serde_json::from_slice(&fs::read(path)?)?) };
@@ -184,13 +183,13 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("own.json");
         let setting = Seccomp::Localhost(file.clone());
-        let error = format!("{:#}", local(&setting).unwrap_err());
+        let error = format!("{:#}", load_localhost_profile(&setting).unwrap_err());
         assert!(
             error.starts_with("cannot load seccomp profile") && error.contains("own.json"),
             "{error}"
         );
         fs::write(&file, r#"{"defaultAction": "SCMP_ACT_ALLOW"}"#).unwrap();
-        let read = local(&setting).unwrap();
+        let read = load_localhost_profile(&setting).unwrap();
         let config = ContainerConfig { seccomp: setting, ..ContainerConfig::default() };
         assert_eq!(
             profile(&config, &[], read.as_ref()).unwrap()["defaultAction"],
@@ -198,6 +197,6 @@ mod tests {
         );
         let privileged = ContainerConfig { privileged: true, ..config };
         assert!(profile(&privileged, &[], read.as_ref()).is_none());
-        assert!(local(&Seccomp::RuntimeDefault).unwrap().is_none());
+        assert!(load_localhost_profile(&Seccomp::RuntimeDefault).unwrap().is_none());
     }
 }

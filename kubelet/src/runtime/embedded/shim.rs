@@ -75,7 +75,7 @@ impl Shim {
         let pid = child.id().context("the shim has exited")?;
         // Containers inherit the shim's open file limit. Setting it after the spawn is not racy,
         // because no container starts before the first request.
-        open_files::give_back(pid).context("set the shim's limit of open files")?;
+        open_files::restore_for_child(pid).context("set the shim's limit of open files")?;
         let output = child.stdout.take().context("the shim has no output")?;
         let mut line = String::new();
         let mut output = BufReader::new(output);
@@ -108,8 +108,7 @@ impl Shim {
 
     /// Calls `on_status` with the current status of every container, then with each exit, until the
     /// shim disconnects.
-    #[deprecated(note = "listen=>watch")]
-    pub async fn listen(&self, on_status: impl Fn(ContainerStatus)) -> Result<()> {
+    pub async fn watch(&self, on_status: impl Fn(ContainerStatus)) -> Result<()> {
         let response = self.call(Request::Watch, Vec::new()).await?;
         if let Reply::State { containers } = self.call(Request::State, Vec::new()).await?.reply {
             containers.into_iter().for_each(&on_status);

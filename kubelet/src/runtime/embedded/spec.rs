@@ -30,15 +30,12 @@ pub struct HostContext<'a> {
     /// Host name inside the pod.
     pub hostname: &'a str,
     /// The pod's user namespace; `None` if it uses the host's.
-    #[deprecated(note = "users=>user_namespace")]
-    pub users: Option<&'a Path>,
-    #[deprecated(note = "processes=>pid_namespace")]
-    pub processes: PidNamespace,
+    pub user_namespace: Option<&'a Path>,
+    pub pid_namespace: PidNamespace,
     /// Whether the container gets its own cgroup namespace.
     pub has_cgroup_namespace: bool,
     /// The container's cgroup in each v1 hierarchy, by hierarchy name; empty with cgroup v2.
-    #[deprecated(note = "groups=>v1_cgroups")]
-    pub groups: Vec<(String, PathBuf)>,
+    pub v1_cgroups: Vec<(String, PathBuf)>,
     /// Bitmask of the capabilities that the node can grant.
     pub capabilities: u64,
     /// The loaded Localhost seccomp profile, if any.
@@ -134,7 +131,7 @@ fn mounts(config: &ContainerConfig, host: &HostContext<'_>) -> Vec<Value> {
         mount("/dev/shm", "bind", &host.shared_memory.to_string_lossy(), &["rbind", "rw"]),
         mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", access]),
     ];
-    if host.groups.is_empty() {
+    if host.v1_cgroups.is_empty() {
         mounts.push(mount(
             "/sys/fs/cgroup",
             "cgroup",
@@ -151,7 +148,7 @@ fn mounts(config: &ContainerConfig, host: &HostContext<'_>) -> Vec<Value> {
             &["nosuid", "noexec", "nodev", "mode=755"],
         ));
     }
-    for (name, directory) in &host.groups {
+    for (name, directory) in &host.v1_cgroups {
         let options = ["rbind", "nosuid", "noexec", "nodev", access];
         mounts.push(mount(
             &format!("/sys/fs/cgroup/{name}"),
@@ -246,8 +243,8 @@ fn root_propagation(mounts: &[Mount]) -> &'static str {
 /// Unlisted namespaces are inherited from the shim and shared by the pod's containers.
 fn namespaces(host: &HostContext<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({"type": "mount"})];
-    namespaces.extend(host.users.map(|path| json!({"type": "user", "path": path})));
-    match &host.processes {
+    namespaces.extend(host.user_namespace.map(|path| json!({"type": "user", "path": path})));
+    match &host.pid_namespace {
         PidNamespace::New => namespaces.push(json!({"type": "pid"})),
         PidNamespace::Joined(path) => namespaces.push(json!({"type": "pid", "path": path})),
         PidNamespace::Node => {}

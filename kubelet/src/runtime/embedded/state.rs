@@ -89,8 +89,7 @@ impl State {
     }
 
     /// Sandboxes on the built-in pod network, with their addresses.
-    #[deprecated(note = "connected=>veth_sandboxes")]
-    pub fn connected(&self) -> Vec<(String, Vec<std::net::IpAddr>)> {
+    pub fn veth_sandboxes(&self) -> Vec<(String, Vec<std::net::IpAddr>)> {
         let tables = self.tables.lock();
         let ready =
             tables.sandboxes.values().filter(|entry| entry.ready && entry.record.has_veth());
@@ -120,8 +119,7 @@ impl State {
         self.tables.lock().containers.get(id).map(|entry| entry.record.clone())
     }
 
-    #[deprecated(note = "containers_of=>sandbox_containers")]
-    pub fn containers_of(&self, sandbox: &str) -> Vec<ContainerRecord> {
+    pub fn sandbox_containers(&self, sandbox: &str) -> Vec<ContainerRecord> {
         let tables = self.tables.lock();
         tables
             .containers
@@ -204,8 +202,7 @@ impl State {
     }
 
     /// The sandboxes and containers of one pod. Other pods' entries are scanned but not cloned.
-    #[deprecated(note = "of_pod=>pod_state")]
-    pub fn of_pod(&self, uid: &str) -> (Vec<Sandbox>, Vec<Container>) {
+    pub fn pod_state(&self, uid: &str) -> (Vec<Sandbox>, Vec<Container>) {
         let tables = self.tables.lock();
         let pod_sandboxes = tables.sandboxes.values().filter(|entry| entry.record.pod_uid == uid);
         let sandboxes: Vec<_> = pod_sandboxes.map(describe_sandbox).collect();
@@ -319,7 +316,7 @@ mod tests {
             true,
         );
         let count = |uid: &str| {
-            let (sandboxes, containers) = state.of_pod(uid);
+            let (sandboxes, containers) = state.pod_state(uid);
             (sandboxes.len(), containers.len())
         };
         assert_eq!((count("u"), count("other"), count("none")), ((1, 1), (1, 0), (0, 0)));

@@ -23,10 +23,15 @@ impl Embedded {
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
         let runtime = self.clone();
         let DiskUsage { bytes: written_bytes, inodes: written_inodes } =
-            dir_size::cached_usage(self.shared.options.writable(&record.id).join("upper")).await;
+            dir_size::cached_usage(self.shared.options.writable_dir(&record.id).join("upper"))
+                .await;
         blocking("read stats", move || {
             let usage = runtime.shared.options.hierarchies.usage(&record.cgroup);
-            Ok(ContainerStats { usage, written_bytes, written_inodes })
+            Ok(ContainerStats {
+                usage,
+                writable_layer_bytes: written_bytes,
+                writable_layer_inodes: written_inodes,
+            })
         })
         .await
     }

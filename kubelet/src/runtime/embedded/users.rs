@@ -32,8 +32,7 @@ const RANGE_COUNT: u32 = (1 << 31) / IDS_PER_POD - 1;
 /// Returns the first host ID of a free range. The search starts at the random offset
 /// `random_offset`, so that a pod rarely gets the range of a terminated or remote pod, whose files
 /// on a shared volume it would then own.
-#[deprecated(note = "free=>find_free_range")]
-pub fn free(in_use: &BTreeSet<u32>, random_offset: u32) -> Option<u32> {
+pub fn find_free_range(in_use: &BTreeSet<u32>, random_offset: u32) -> Option<u32> {
     let indices =
         (0..RANGE_COUNT).map(|step| (random_offset % RANGE_COUNT + step) % RANGE_COUNT + 1);
     indices.map(|index| index * IDS_PER_POD).find(|first| !in_use.contains(first))
@@ -42,8 +41,7 @@ pub fn free(in_use: &BTreeSet<u32>, random_offset: u32) -> Option<u32> {
 /// The user namespace of one pod.
 pub struct UserNamespace {
     /// The host UID that the pod's root maps to.
-    #[deprecated(note = "first=>first_host_id")]
-    pub first: u32,
+    pub first_host_id: u32,
     /// Path of the namespace file.
     pub path: PathBuf,
     namespace: File,
@@ -51,11 +49,10 @@ pub struct UserNamespace {
 
 impl UserNamespace {
     /// Opens the user namespace in a sandbox's directory.
-    #[deprecated(note = "of=>open")]
-    pub fn of(sandbox: &Path, first: u32) -> Result<Self> {
+    pub fn open(sandbox: &Path, first: u32) -> Result<Self> {
         let path = sandbox.join(USER_NAMESPACE);
         let namespace = File::open(&path).context("open the pod's user namespace")?;
-        Ok(Self { first, path, namespace })
+        Ok(Self { first_host_id: first, path, namespace })
     }
 
     /// Like [`rootfs::mount_overlay`], but with idmapped layers.
@@ -67,7 +64,7 @@ impl UserNamespace {
             .iter()
             .zip(&idmapped)
             .try_for_each(|(layer, target)| self.mount_idmapped(layer, target))?;
-        rootfs::mount_overlay(&idmapped, writable, root, self.first)?;
+        rootfs::mount_overlay(&idmapped, writable, root, self.first_host_id)?;
         // The overlay keeps its own references to the layers.
         rootfs::unmount_below(&directory)?;
         Ok(rootfs::remove_directory(&directory)?)
@@ -140,7 +137,7 @@ mod tests {
     #[test]
     fn allocated_id_ranges_do_not_overlap() {
         let check = |in_use: &[u32], random_offset, wanted| {
-            assert_eq!(free(&in_use.iter().copied().collect(), random_offset), wanted)
+            assert_eq!(find_free_range(&in_use.iter().copied().collect(), random_offset), wanted)
         };
         check(&[], 0, Some(65_536));
         check(&[], 2, Some(196_608));

@@ -15,14 +15,13 @@ use nix::mount::{MsFlags, mount};
 
 use crate::{
     anonymous_volumes::directory_name,
-    images::tree::{self, Files},
+    images::tree::{self, FileStrategy},
     runtime::Mount,
 };
 
 /// Returns the declared `VOLUME` paths that have no pod mount, relative to the root. Excludes `/`
 /// and `/dev`, which the runtime mounts.
-#[deprecated(note = "needed=>unmounted_paths")]
-pub fn needed(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
+pub fn unmounted_paths(declared: &[String], mounts: &[Mount]) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> =
         declared.iter().map(|path| tree::clean(Path::new(path))).collect();
     for mounted in mounts
@@ -50,11 +49,13 @@ pub fn create(
         let volume = directory.join(directory_name(path));
         match source.symlink_metadata() {
             _ if volume.exists() => {}
-            Ok(metadata) if metadata.is_dir() => tree::duplicate(&source, &volume, Files::Copy)?,
+            Ok(metadata) if metadata.is_dir() => {
+                tree::duplicate(&source, &volume, FileStrategy::Copy)?
+            }
             Ok(_) => bail!("it is not a directory in the image"),
             Err(_) => {
                 tree::create_directory(&volume)?;
-                chown(&volume, Some(owner), Some(owner)).map_err(tree::at(&volume))?;
+                chown(&volume, Some(owner), Some(owner)).map_err(tree::with_path(&volume))?;
             }
         }
         Ok(Mount {
@@ -97,7 +98,10 @@ mod tests {
     fn pod_mount_replaces_only_the_image_volume_at_the_same_path() {
         let declared = ["/data/", "cache", "/cache", "/data/inner", "/"].map(str::to_owned);
         let mounts = [Mount { container_path: "/data".into(), ..Mount::default() }];
-        assert_eq!(needed(&declared, &mounts), ["cache", "data/inner"].map(PathBuf::from).into());
+        assert_eq!(
+            unmounted_paths(&declared, &mounts),
+            ["cache", "data/inner"].map(PathBuf::from).into()
+        );
     }
 
     #[test]

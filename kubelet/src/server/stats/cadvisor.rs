@@ -36,7 +36,7 @@ pub async fn cadvisor(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
     let cgroups = cgroups(options, &stats).await;
     let mut metrics = usage_metrics(&cgroups);
-    metrics.extend(gauges(&cgroups, stats.at));
+    metrics.extend(gauges(&cgroups, stats.collected_at));
     metrics.extend(cadvisor_io::disks(&cgroups));
     metrics.extend(cadvisor_io::file_systems(&stats, &cgroups));
     metrics.extend(cadvisor_io::interfaces(&stats, options.cgroups.driver()));
@@ -90,7 +90,7 @@ async fn cgroups(options: &Options, stats: &Stats) -> Vec<Cgroup> {
                     started_at: container.started_at,
                     ..details
                 },
-                fs_usage_bytes: Some(stats.written_bytes),
+                fs_usage_bytes: Some(stats.writable_layer_bytes),
             });
         }
     }
@@ -194,7 +194,7 @@ const USAGE_METRICS: [(&str, &str, &str, Extractor); 23] = [
         Some(to_f64(usage.memory_swap))
     }),
     ("memory_failcnt", "counter", "Number of times that memory usage hit the limit", |usage| {
-        Some(to_f64(usage.limit_hits))
+        Some(to_f64(usage.memory_limit_hits))
     }),
     (
         "oom_events_total",
@@ -272,7 +272,7 @@ fn usage_metrics(cgroups: &[Cgroup]) -> Vec<Metric> {
     );
     for Cgroup { labels, details, .. } in cgroups {
         let total = details.usage.page_faults;
-let major = details.usage.major_page_faults;
+        let major = details.usage.major_page_faults;
         for (kind, count) in [("pgfault", total), ("pgmajfault", major)] {
             for scope in ["container", "hierarchy"] {
                 add(

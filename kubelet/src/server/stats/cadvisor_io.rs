@@ -12,7 +12,7 @@ use crate::{
     disk,
     network::{pod::INTERFACE, traffic},
     pods::config,
-    runtime::{Network, Traffic},
+    runtime::{NetworkStats, Traffic},
 };
 
 /// The `image` label of a pod's network series. cAdvisor reports them for the pause container, and
@@ -42,9 +42,9 @@ pub(super) fn disks(cgroups: &[Cgroup]) -> Vec<Metric> {
             for disk in &details.disks {
                 let transfer = if operation == "Read" { disk.read } else { disk.written };
                 let device = ("device", disk.device.as_str());
-                let (major, minor) = disk.number;
-let major = major.to_string();
-let minor = minor.to_string();
+                let (major, minor) = disk.device_number;
+                let major = major.to_string();
+                let minor = minor.to_string();
                 add(&mut bytes, labels, &[device], to_f64(transfer.bytes));
                 add(&mut count, labels, &[device], to_f64(transfer.operations));
                 let extra_labels = [
@@ -90,7 +90,7 @@ pub(super) fn file_systems(stats: &Stats, cgroups: &[Cgroup]) -> [Metric; 4] {
 pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
     type Extractor = fn(&Traffic) -> u64;
     let counters = fs::read_to_string("/proc/net/dev").unwrap_or_default();
-    let mut interfaces: Vec<(Labels, &str, Network)> = traffic::parse_node_counters(&counters)
+    let mut interfaces: Vec<(Labels, &str, NetworkStats)> = traffic::parse_node_counters(&counters)
         .into_iter()
         .map(|(name, network)| (labels("", None, [""; 3]), name, network))
         .collect();
@@ -131,16 +131,16 @@ pub(super) fn interfaces(stats: &Stats, driver: CgroupDriver) -> Vec<Metric> {
 mod tests {
     use super::*;
     use crate::{
-        runtime::{CgroupDetails, DiskUsage, Transfer},
+        runtime::{CgroupDetails, DiskIo, IoCounters},
         server::stats::exposition::write,
     };
 
     #[test]
     fn disk_counters_have_one_series_for_each_device() {
-        let disk = |device: &str, bytes| DiskUsage {
+        let disk = |device: &str, bytes| DiskIo {
             device: device.to_owned(),
-            written: Transfer { bytes, operations: 2 },
-            ..DiskUsage::default()
+            written: IoCounters { bytes, operations: 2 },
+            ..DiskIo::default()
         };
         let details = CgroupDetails {
             disks: vec![disk("/dev/sda", 7), disk("/dev/sdb", 9)],

@@ -37,7 +37,7 @@ pub async fn measure(mounts: Vec<ClaimMount>) -> Vec<ClaimStats> {
 }
 
 async fn measure_claim(
-    ClaimMount { volume, claim, path, is_query_in_flight, driver }: ClaimMount,
+    ClaimMount { volume, claim, path, is_query_in_flight, stats_cache: driver }: ClaimMount,
 ) -> Option<ClaimStats> {
     let stats = tokio::time::timeout(STAT_TIMEOUT, driver.measure(&path)).await.unwrap_or_default();
     // The usage of a block volume is unknown.
@@ -48,7 +48,7 @@ async fn measure_claim(
     Some(ClaimStats {
         volume,
         claim,
-        file_system: stats.room.unwrap_or(fs_stats),
+        file_system: stats.file_system.unwrap_or(fs_stats),
         is_abnormal: stats.is_abnormal,
     })
 }
@@ -81,7 +81,7 @@ mod tests {
             claim: "c".to_owned(),
             path: path.into(),
             is_query_in_flight: Arc::new(AtomicBool::new(is_in_flight)),
-            driver: Arc::new(StatsCache::new(&csi)),
+            stats_cache: Arc::new(StatsCache::new(&csi)),
         };
         let measured = measure(vec![
             directory("/", false),

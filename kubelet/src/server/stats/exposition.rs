@@ -10,7 +10,7 @@ use rustls::sign::CertifiedKey;
 use super::{Stats, gather};
 use crate::{
     Options,
-    pods::{Pods, counters::Key, model},
+    pods::{Pods, counters::CounterKey, model},
     runtime::FileSystem,
     volumes::plugin_name,
 };
@@ -74,14 +74,12 @@ pub(super) fn seconds(nanoseconds: u64) -> f64 {
 }
 
 /// Renders `/metrics/resource` for metrics-server.
-#[deprecated(note = "resource=>render_resource_metrics")]
-pub async fn resource(options: &Options, pods: &Pods) -> String {
+pub async fn render_resource_metrics(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
-    write(&resources(&stats), Some(stats.at.as_millisecond()))
+    write(&resource_metrics(&stats), Some(stats.collected_at.as_millisecond()))
 }
 
-#[deprecated(note = "resources=>resource_metrics")]
-fn resources(all_stats: &Stats) -> Vec<Metric> {
+fn resource_metrics(all_stats: &Stats) -> Vec<Metric> {
     let counter = |name, help| Metric::new(name, "counter", help);
     let gauge = |name, help| Metric::new(name, "gauge", help);
     let mut container_cpu = counter(
@@ -146,8 +144,7 @@ fn resources(all_stats: &Stats) -> Vec<Metric> {
 }
 
 /// Renders the kubelet's own metrics for `/metrics`.
-#[deprecated(note = "kubelet=>render_kubelet_metrics")]
-pub async fn kubelet(options: &Options, pods: &Pods) -> String {
+pub async fn render_kubelet_metrics(options: &Options, pods: &Pods) -> String {
     let stats = gather(options, pods).await;
     let mut name = Metric::new(
         "kubelet_node_name",
@@ -184,7 +181,7 @@ pub async fn kubelet(options: &Options, pods: &Pods) -> String {
     metrics.extend(
         ["client", "server"]
             .into_iter()
-            .filter_map(|role| certificate(role, &(options.certificate)(), stats.at)),
+            .filter_map(|role| certificate_ttl(role, &(options.certificate)(), stats.collected_at)),
     );
     metrics.extend(lifecycle_counters(&pods.counters.list()));
     metrics.extend(volumes(&stats));
@@ -213,8 +210,11 @@ fn total_volumes(pods: &[Arc<Pod>], stats: &Stats) -> Metric {
 
 /// The TTL of the node's certificate, which has both roles. The node loses access if it expires
 /// before renewal.
-#[deprecated(note = "certificate=>certificate_ttl")]
-fn certificate(role: &str, certified_key: &CertifiedKey, now: jiff::Timestamp) -> Option<Metric> {
+fn certificate_ttl(
+    role: &str,
+    certified_key: &CertifiedKey,
+    now: jiff::Timestamp,
+) -> Option<Metric> {
     let not_after = x509_parser::parse_x509_certificate(certified_key.end_entity_cert().ok()?)
         .ok()?
         .1
@@ -230,9 +230,9 @@ fn certificate(role: &str, certified_key: &CertifiedKey, now: jiff::Timestamp) -
 }
 
 /// Counters of started and terminated pods and containers.
-fn lifecycle_counters(list: &[(Key, u64)]) -> Vec<Metric> {
+fn lifecycle_counters(list: &[(CounterKey, u64)]) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
-    for (Key { metric, kind, exit_code }, count) in list {
+    for (CounterKey { metric, kind, exit_code }, count) in list {
         let name = format!("kubelet_{metric}");
         if metrics.last().is_none_or(|metric| metric.name != name) {
             let help = "[ALPHA] Cumulative number of pods and containers that started, failed to \
@@ -353,9 +353,9 @@ mod tests {
             }],
             memory_bytes: 0,
             node_name: "a".into(),
-            at: jiff::Timestamp::UNIX_EPOCH,
+            collected_at: jiff::Timestamp::UNIX_EPOCH,
         };
-        let key = |metric, kind, exit_code| Key { metric, kind, exit_code };
+        let key = |metric, kind, exit_code| CounterKey { metric, kind, exit_code };
         let counts = [
             (key("started_pods_total", "", None), 3),
             (key("started_containers_total", "container", None), 4),
@@ -381,7 +381,7 @@ mod tests {
             ),
             "{text}"
         );
-        let text = write(&resources(&stats), Some(7));
+        let text = write(&resource_metrics(&stats), Some(7));
         assert!(
             text.contains("pod_cpu_usage_seconds_total{namespace=\"n\",pod=\"web\"} 1.5 7\n"),
             "{text}"

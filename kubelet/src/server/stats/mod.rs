@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 pub use self::{
     cadvisor::cadvisor,
-    exposition::{kubelet, resource},
+    exposition::{render_kubelet_metrics, render_resource_metrics},
     rates::Rates,
     summary::summary,
 };
@@ -60,8 +60,7 @@ pub struct Stats {
     pub memory_bytes: u64,
     pub node_name: String,
     /// Collection time.
-    #[deprecated(note = "at=>collected_at")]
-    pub at: jiff::Timestamp,
+    pub collected_at: jiff::Timestamp,
 }
 
 /// Number of pods measured concurrently, since some may be slow.
@@ -82,7 +81,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
             .filter(|container| container.state == ContainerState::Running)
             .cloned()
             .collect();
-        let claims = pods.claims_of(&sandbox.pod_uid);
+        let claims = pods.claim_mounts(&sandbox.pod_uid);
         Some(async move {
             let stats = options.cgroups.sandbox_stats(&sandbox.id).await.ok()?;
             let mut containers = Vec::new();
@@ -121,7 +120,7 @@ async fn gather(options: &Options, pods: &Pods) -> Stats {
         pods: all_stats,
         memory_bytes: options.capacity.memory_bytes,
         node_name: options.node_name.clone(),
-        at: jiff::Timestamp::now(),
+        collected_at: jiff::Timestamp::now(),
     }
 }
 
@@ -152,7 +151,7 @@ pub fn configuration(options: &Options) -> Value {
         .iter()
         .map(|(signal, threshold)| (signal.name(), format_duration(threshold.grace_period)))
         .collect();
-    let shutdown = configuration.shutdown.iter().map(|period| {
+    let shutdown = configuration.shutdown_periods.iter().map(|period| {
         json!({
             "priority": period.priority,
             "shutdownGracePeriodSeconds": period.grace.as_secs(),
@@ -170,31 +169,31 @@ pub fn configuration(options: &Options) -> Value {
         "port": options.listen.port(),
         "allowedUnsafeSysctls": configuration.unsafe_sysctls,
         "crashLoopBackOff": {
-            "maxContainerRestartPeriod": format_duration(configuration.restart_wait_max),
+            "maxContainerRestartPeriod": format_duration(configuration.max_container_restart_period),
         },
         "cpuManagerPolicy": if configuration.cpu_policy.is_static { "static" } else { "none" },
-        "memoryManagerPolicy": if configuration.memory_of_nodes.is_some() {
+        "memoryManagerPolicy": if configuration.reserved_memory.is_some() {
             "Static"
         } else { "None" },
         "memorySwap": {
             "swapBehavior": if configuration.limited_swap { "LimitedSwap" } else { "NoSwap" },
         },
-        "singleProcessOOMKill": configuration.kills_singly,
-        "protectKernelDefaults": configuration.protects_kernel,
-        "topologyManagerPolicy": configuration.placement.policy.name(),
-        "topologyManagerScope": if configuration.placement.is_pod_scope { "pod" } else {
+        "singleProcessOOMKill": configuration.single_process_oom_kill,
+        "protectKernelDefaults": configuration.protect_kernel_defaults,
+        "topologyManagerPolicy": configuration.topology_manager.policy.name(),
+        "topologyManagerScope": if configuration.topology_manager.is_pod_scope { "pod" } else {
             "container"
         },
-        "containerLogMaxSize": configuration.logs.bytes_max.map_or_else(
+        "containerLogMaxSize": configuration.log_rotation.bytes_max.map_or_else(
             || "-1".to_owned(),
             |bytes| bytes.to_string(),
         ),
-        "containerLogMaxFiles": configuration.logs.files_max,
-        "containerLogMonitorInterval": format_duration(configuration.logs_period),
-        "enableSystemLogHandler": configuration.system_logs,
-        "enableSystemLogQuery": configuration.log_query,
+        "containerLogMaxFiles": configuration.log_rotation.files_max,
+        "containerLogMonitorInterval": format_duration(configuration.log_monitor_interval),
+        "enableSystemLogHandler": configuration.enable_system_log_handler,
+        "enableSystemLogQuery": configuration.enable_system_log_query,
         "seccompDefault": configuration.seccomp_default,
-        "staticPodPath": configuration.static_pods,
+        "staticPodPath": configuration.static_pod_path,
         "shutdownGracePeriodByPodPriority": shutdown.collect::<Vec<_>>(),
     });
     let images_and_eviction = json!({
@@ -205,16 +204,16 @@ pub fn configuration(options: &Options) -> Value {
         "evictionHard": hard,
         "evictionSoft": thresholds(&soft),
         "evictionSoftGracePeriod": grace_period,
-        "evictionMinimumReclaim": thresholds(&eviction.reclaim),
-        "evictionMaxPodGracePeriod": eviction.grace_max.as_secs(),
-        "evictionPressureTransitionPeriod": format_duration(eviction.transition),
-        "imageGCHighThresholdPercent": configuration.images.high,
-        "imageGCLowThresholdPercent": configuration.images.low,
-        "imageMinimumGCAge": format_duration(configuration.images.age_min),
-        "imageMaximumGCAge": format_duration(configuration.images.age_max.unwrap_or_default()),
-        "serializeImagePulls": configuration.pulls_max == 1,
-        "maxParallelImagePulls": configuration.pulls_max,
-        "imagePullCredentialsVerificationPolicy": configuration.verification.policy(),
+        "evictionMinimumReclaim": thresholds(&eviction.minimum_reclaim),
+        "evictionMaxPodGracePeriod": eviction.max_pod_grace_period.as_secs(),
+        "evictionPressureTransitionPeriod": format_duration(eviction.pressure_transition_period),
+        "imageGCHighThresholdPercent": configuration.image_gc.high_threshold_percent,
+        "imageGCLowThresholdPercent": configuration.image_gc.low_threshold_percent,
+        "imageMinimumGCAge": format_duration(configuration.image_gc.age_min),
+        "imageMaximumGCAge": format_duration(configuration.image_gc.age_max.unwrap_or_default()),
+        "serializeImagePulls": configuration.max_parallel_image_pulls == 1,
+        "maxParallelImagePulls": configuration.max_parallel_image_pulls,
+        "imagePullCredentialsVerificationPolicy": configuration.pull_verification.policy_name(),
     });
     let mut fields = fixed_values();
     fields.extend(

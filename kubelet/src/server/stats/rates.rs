@@ -15,8 +15,7 @@ pub struct Rates(BTreeMap<String, Sample>);
 
 #[derive(Clone, Copy)]
 struct Sample {
-    #[deprecated(note = "at=>sampled_at")]
-    at: Timestamp,
+    sampled_at: Timestamp,
     cpu_nanoseconds: u64,
     rate: Option<u64>,
 }
@@ -30,9 +29,10 @@ impl Rates {
     ) {
         let mut samples = BTreeMap::new();
         for (name, usage) in usages {
-            let fresh = Sample { at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
+            let fresh =
+                Sample { sampled_at: now, cpu_nanoseconds: usage.cpu_nanoseconds, rate: None };
             let next = self.0.get(&name).map_or(fresh, |previous| {
-                let elapsed = now.duration_since(previous.at).unsigned_abs();
+                let elapsed = now.duration_since(previous.sampled_at).unsigned_abs();
                 if elapsed < INTERVAL_MIN {
                     return *previous;
                 }
@@ -43,7 +43,7 @@ impl Rates {
                     ..fresh
                 }
             });
-            usage.cpu_rate = next.rate;
+            usage.cpu_nanocores = next.rate;
             samples.insert(name, next);
         }
         self.0 = samples;
@@ -61,7 +61,7 @@ mod tests {
             let mut usage = Usage { cpu_nanoseconds, ..Usage::default() };
             let now = Timestamp::from_millisecond(milliseconds).unwrap_or_default();
             rates.update(now, std::iter::once(("a".to_owned(), &mut usage)));
-            usage.cpu_rate
+            usage.cpu_nanocores
         };
         assert_eq!(sample(0, 5_000), None);
         assert_eq!(sample(2_000, 1_000_005_000), Some(500_000_000));

@@ -16,7 +16,8 @@ use crate::{
     network::traffic,
     pods::{Pods, model},
     runtime::{
-        Container, ContainerStats, FileSystem, Network, Pressure, Stall, SystemCgroupStats, Usage,
+        Container, ContainerStats, FileSystem, NetworkStats, Pressure, PsiData, SystemCgroupStats,
+        Usage,
     },
 };
 
@@ -24,10 +25,10 @@ use crate::{
 pub async fn summary(options: &Options, pods: &Pods, rates: &Mutex<Rates>) -> Value {
     let mut stats = gather(options, pods).await;
     ephemeral_storage::measure(options, &mut stats.pods).await;
-    let now = stats.at;
+    let now = stats.collected_at;
     rates.lock().update(now, usages(&mut stats));
     let mut summary = render(&stats);
-    add_host_stats(&mut summary["node"], &time(now));
+    add_host_stats(&mut summary["node"], &format_time(now));
     summary
 }
 
@@ -37,10 +38,11 @@ fn add_host_stats(node: &mut Value, timestamp: &str) {
     let boot_time = read("/proc/stat")
         .lines()
         .find_map(|line| line.strip_prefix("btime ")?.trim().parse().ok());
-    node["startTime"] =
-        json!(boot_time.and_then(|boot_time| Timestamp::from_second(boot_time).ok()).map(time));
+    node["startTime"] = json!(
+        boot_time.and_then(|boot_time| Timestamp::from_second(boot_time).ok()).map(format_time)
+    );
     node["network"] = network(timestamp, &traffic::parse_node_counters(&read("/proc/net/dev")));
-    if let Some(processes) = eviction::processes() {
+    if let Some(processes) = eviction::observe_pids() {
         let running = processes.capacity.saturating_sub(processes.available);
         node["rlimit"] =
             json!({ "time": timestamp, "maxpid": processes.capacity, "curproc": running });
@@ -48,8 +50,8 @@ fn add_host_stats(node: &mut Value, timestamp: &str) {
 }
 
 /// Interface stats. The top-level fields describe `eth0`, if it exists.
-fn network(timestamp: &str, interfaces: &[(&str, Network)]) -> Value {
-    let render_interface = |(name, network): &(&str, Network)| {
+fn network(timestamp: &str, interfaces: &[(&str, NetworkStats)]) -> Value {
+    let render_interface = |(name, network): &(&str, NetworkStats)| {
         json!({
             "name": name,
             "rxBytes": network.received.bytes, "rxErrors": network.received.errors,
@@ -84,18 +86,17 @@ fn usages(all_stats: &mut Stats) -> impl Iterator<Item = (String, &mut Usage)> {
     node.into_iter().chain(system).chain(pods)
 }
 
-#[deprecated(note = "time=>format_time")]
-fn time(timestamp: Timestamp) -> String {
+fn format_time(timestamp: Timestamp) -> String {
     timestamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 fn format_nanoseconds(nanoseconds: i64) -> String {
-    Timestamp::from_nanosecond(i128::from(nanoseconds)).map(time).unwrap_or_default()
+    Timestamp::from_nanosecond(i128::from(nanoseconds)).map(format_time).unwrap_or_default()
 }
 
 fn cpu(timestamp: &str, usage: &Usage) -> Value {
     let mut cpu = json!({ "time": timestamp, "usageCoreNanoSeconds": usage.cpu_nanoseconds });
-    if let Some(rate) = usage.cpu_rate {
+    if let Some(rate) = usage.cpu_nanocores {
         cpu["usageNanoCores"] = json!(rate);
     }
     add_pressure(&mut cpu, usage.pressures.cpu);
@@ -104,7 +105,7 @@ fn cpu(timestamp: &str, usage: &Usage) -> Value {
 
 /// Adds PSI if the kernel reports it. Totals are in microseconds, as in Kubernetes' kubelet.
 fn add_pressure(stats: &mut Value, pressure: Option<Pressure>) {
-    let stall = |stall: Stall| {
+    let stall = |stall: PsiData| {
         let [avg10, avg60, avg300] = stall.averages.map(|average| f64::from(average) / 100.0);
         json!({ "total": stall.microseconds, "avg10": avg10, "avg60": avg60, "avg300": avg300 })
     };
@@ -165,7 +166,7 @@ fn container(
         "startTime": format_nanoseconds(container.started_at),
         "cpu": cpu(timestamp, &stats.usage),
         "memory": memory(timestamp, &stats.usage, None),
-        "rootfs": file_system(timestamp, fs_stats, stats.written_bytes, stats.written_inodes),
+        "rootfs": file_system(timestamp, fs_stats, stats.writable_layer_bytes, stats.writable_layer_inodes),
         "logs": file_system(timestamp, fs_stats, log.bytes, log.inodes),
     });
     with_swap_and_io(summary, timestamp, &stats.usage)
@@ -174,10 +175,10 @@ fn container(
 fn pod(timestamp: &str, fs_stats: &FileSystem, pod_stats: &PodStats) -> Value {
     let usage = &pod_stats.sandbox.usage;
     let ephemeral_usage = &pod_stats.ephemeral_usage;
-    let written = pod_stats
-        .containers
-        .iter()
-        .map(|(_, stats)| DiskUsage { bytes: stats.written_bytes, inodes: stats.written_inodes });
+    let written = pod_stats.containers.iter().map(|(_, stats)| DiskUsage {
+        bytes: stats.writable_layer_bytes,
+        inodes: stats.writable_layer_inodes,
+    });
     let volumes =
         ephemeral_usage.volumes.iter().filter(|volume| volume.is_on_disk).map(|volume| volume.size);
     let parts = written.chain(ephemeral_usage.logs.iter().copied()).chain(volumes);
@@ -236,7 +237,7 @@ fn pod(timestamp: &str, fs_stats: &FileSystem, pod_stats: &PodStats) -> Value {
 }
 
 fn render(stats: &Stats) -> Value {
-    let timestamp = time(stats.at);
+    let timestamp = format_time(stats.collected_at);
     let fs_stats = &stats.node.file_system;
     let used = fs_stats.capacity_bytes.saturating_sub(fs_stats.available_bytes);
     let inodes_used = fs_stats.inodes.saturating_sub(fs_stats.inodes_free);
@@ -248,16 +249,19 @@ fn render(stats: &Stats) -> Value {
         .system
         .iter()
         .flat_map(|system| ["kubelet", "runtime"].map(|name| (name, system)));
-    let pods_cgroup = SystemCgroupStats { usage: stats.node.pods, created_at: stats.node.pods_since };
-    let system_containers = system.chain([("pods", &pods_cgroup)]).map(|(name, SystemCgroupStats { usage, created_at })| {
-        let system_container = json!({
-            "name": name,
-            "startTime": format_nanoseconds(*created_at),
-            "cpu": cpu(&timestamp, usage),
-            "memory": memory(&timestamp, usage, None),
-        });
-        with_swap_and_io(system_container, &timestamp, usage)
-    });
+    let pods_cgroup =
+        SystemCgroupStats { usage: stats.node.pods, created_at: stats.node.pods_created_at };
+    let system_containers = system.chain([("pods", &pods_cgroup)]).map(
+        |(name, SystemCgroupStats { usage, created_at })| {
+            let system_container = json!({
+                "name": name,
+                "startTime": format_nanoseconds(*created_at),
+                "cpu": cpu(&timestamp, usage),
+                "memory": memory(&timestamp, usage, None),
+            });
+            with_swap_and_io(system_container, &timestamp, usage)
+        },
+    );
     let images = file_system(&timestamp, fs_stats, stats.node.image_bytes, inodes_used);
     let node = json!({
         "nodeName": stats.node_name,
@@ -289,14 +293,14 @@ mod tests {
 
     #[test]
     fn summary_reports_node_and_pod_stats() {
-        let stall_seconds = Stall { microseconds: 9, averages: [125, 0, 0] };
+        let stall_seconds = PsiData { microseconds: 9, averages: [125, 0, 0] };
         let pressures = Pressures {
             io: Some(Pressure { some: stall_seconds, ..Pressure::default() }),
             ..Pressures::default()
         };
         let usage = Usage {
             cpu_nanoseconds: 5,
-            cpu_rate: Some(3),
+            cpu_nanocores: Some(3),
             memory_working_set: 7,
             pressures,
             ..Usage::default()
@@ -337,7 +341,7 @@ mod tests {
             }],
             memory_bytes: 100,
             node_name: "a".into(),
-            at: Timestamp::UNIX_EPOCH,
+            collected_at: Timestamp::UNIX_EPOCH,
         };
         let mut summary = render(&stats);
         add_host_stats(&mut summary["node"], "now");

@@ -65,7 +65,7 @@ impl Transport {
             }
             return Ok(Self::Channels(
                 websocket::Protocol::for_port_forward(&offered)?,
-                port_channels::parse_ports(&query.all("port"))?,
+                port_channels::parse_ports(&query.get_all("port"))?,
             ));
         }
         if !super::upgrades_to(headers, "SPDY/3.1") {

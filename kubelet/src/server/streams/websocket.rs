@@ -46,15 +46,13 @@ pub struct Protocol {
     /// The `Sec-WebSocket-Protocol` value.
     pub name: &'static str,
     /// Uses base64 text messages instead of binary ones.
-    #[deprecated(note = "base64=>is_base64")]
-    base64: bool,
+    is_base64: bool,
     /// Sends the result as a Status instead of plain text.
-    #[deprecated(note = "status=>sends_status")]
-    status: bool,
+    sends_status: bool,
 }
 
 const fn protocol(name: &'static str, base64: bool, status: bool) -> Protocol {
-    Protocol { name, base64, status }
+    Protocol { name, is_base64: base64, sends_status: status }
 }
 
 /// In order of preference.
@@ -93,7 +91,7 @@ impl Protocol {
 
     /// Encodes a message for a channel.
     pub fn encode(self, channel: u8, contents: &[u8]) -> Message {
-        if self.base64 {
+        if self.is_base64 {
             return Message::text(format!(
                 "{}{}",
                 char::from(b'0'.saturating_add(channel)),
@@ -111,7 +109,7 @@ impl Protocol {
             Outgoing::Started => None,
             Outgoing::Stdout(chunk) => Some(self.encode(STDOUT, chunk)),
             Outgoing::Stderr(chunk) => Some(self.encode(STDERR, chunk)),
-            Outgoing::Result(status) if self.status => {
+            Outgoing::Result(status) if self.sends_status => {
                 Some(self.encode(STATUS, status.to_string().as_bytes()))
             }
             Outgoing::Result(status) if status["status"] == "Success" => None,
@@ -124,8 +122,8 @@ impl Protocol {
     /// Decodes a message into its channel and payload.
     pub fn decode(self, message: Message) -> Option<(u8, Bytes)> {
         match message {
-            Message::Binary(bytes) if !self.base64 => Some((*bytes.first()?, bytes.slice(1..))),
-            Message::Text(text) if self.base64 => {
+            Message::Binary(bytes) if !self.is_base64 => Some((*bytes.first()?, bytes.slice(1..))),
+            Message::Text(text) if self.is_base64 => {
                 let (channel, contents) = text.as_str().split_at_checked(1)?;
                 Some((
                     channel.as_bytes().first()?.checked_sub(b'0')?,

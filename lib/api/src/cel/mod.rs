@@ -10,7 +10,7 @@ mod error;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use kontiki_cel::{Environment, Type, TypeTable, Types};
+use kontiki_cel::{Environment, Type, TypeProvider, TypeTable};
 
 pub use error::{CompileError, compile};
 
@@ -34,34 +34,29 @@ pub fn sanitize_message(message: &str) -> Option<String> {
 
 /// The required result type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[deprecated(note = "Returns=>ResultType")]
-pub enum Returns {
+pub enum ResultType {
     Any,
     Bool,
     /// A message string.
-    #[deprecated(note = "Text=>String")]
-    Text,
+    String,
     /// An audit annotation value, or null.
-    #[deprecated(note = "TextOrNull=>StringOrNull")]
-    TextOrNull,
+    StringOrNull,
     /// An apply configuration.
-    #[deprecated(note = "Configuration=>ApplyConfiguration")]
-    Configuration,
+    ApplyConfiguration,
     /// A list of JSON Patch operations.
-    #[deprecated(note = "Patch=>JsonPatch")]
-    Patch,
+    JsonPatch,
 }
 
-impl Returns {
+impl ResultType {
     fn allows(self, type_: &Type) -> bool {
         match self {
             Self::Any => true,
             Self::Bool => *type_ == Type::Bool,
-            Self::Text => *type_ == Type::String,
-            Self::TextOrNull => matches!(type_, Type::String | Type::Null),
-            Self::Configuration => *type_ == Type::object("Object"),
+            Self::String => *type_ == Type::String,
+            Self::StringOrNull => matches!(type_, Type::String | Type::Null),
+            Self::ApplyConfiguration => *type_ == Type::object("Object"),
             // An empty list has items of any type.
-            Self::Patch => {
+            Self::JsonPatch => {
                 matches!(
                     type_,
                     Type::List(item, _) if matches!(
@@ -77,10 +72,10 @@ impl Returns {
         match self {
             Self::Any => "dyn",
             Self::Bool => "bool",
-            Self::Text => "string",
-            Self::TextOrNull => "one of [string null_type]",
-            Self::Configuration => "Object",
-            Self::Patch => "list(JSONPatch)",
+            Self::String => "string",
+            Self::StringOrNull => "one of [string null_type]",
+            Self::ApplyConfiguration => "Object",
+            Self::JsonPatch => "list(JSONPatch)",
         }
     }
 }
@@ -93,11 +88,9 @@ pub struct Scope {
     /// Type of `params`; `None` leaves the variable undeclared.
     pub params: Option<Type>,
     /// Whether `authorizer` is declared.
-    #[deprecated(note = "authorizer=>has_authorizer")]
-    pub authorizer: bool,
+    pub has_authorizer: bool,
     /// Whether the mutation types `Object` and `JSONPatch` can be constructed.
-    #[deprecated(note = "constructs=>has_mutation_types")]
-    pub constructs: bool,
+    pub has_mutation_types: bool,
     /// Object types reachable from `object` and `params`.
     pub types: TypeTable,
     variables: BTreeMap<String, Type>,
@@ -110,8 +103,8 @@ impl Scope {
         Self {
             object: Type::Dyn,
             params: None,
-            authorizer: true,
-            constructs: false,
+            has_authorizer: true,
+            has_mutation_types: false,
             types: TypeTable::default(),
             variables: BTreeMap::new(),
         }
@@ -126,22 +119,22 @@ impl Scope {
         let mut table = self.types.clone();
         declare_request(&mut table);
         table.insert(VARIABLES, self.variables.clone());
-        let types = ScopeTypes { table, constructs: self.constructs };
+        let types = ScopeTypes { table, has_mutation_types: self.has_mutation_types };
         let mut environment = Environment::new(Arc::new(types))
-            .with("object", self.object.clone())
-            .with("oldObject", self.object.clone())
-            .with("request", Type::object(REQUEST))
-            .with("namespaceObject", Type::object(NAMESPACE))
-            .with("variables", Type::object(VARIABLES));
+            .with_variable("object", self.object.clone())
+            .with_variable("oldObject", self.object.clone())
+            .with_variable("request", Type::object(REQUEST))
+            .with_variable("namespaceObject", Type::object(NAMESPACE))
+            .with_variable("variables", Type::object(VARIABLES));
         if let Some(params) = &self.params {
-            environment = environment.with("params", params.clone());
+            environment = environment.with_variable("params", params.clone());
         }
-        if self.authorizer {
+        if self.has_authorizer {
             let opaque =
                 |name: &str| Type::Opaque(format!("kubernetes.authorization.{name}").into());
             environment = environment
-                .with("authorizer", opaque("Authorizer"))
-                .with("authorizer.requestResource", opaque("ResourceCheck"));
+                .with_variable("authorizer", opaque("Authorizer"))
+                .with_variable("authorizer.requestResource", opaque("ResourceCheck"));
         }
         environment
     }
@@ -151,7 +144,7 @@ impl Scope {
     /// # Errors
     /// Compilation fails or `result_type` does not allow the type. The message matches
     /// kube-apiserver's.
-    pub fn check(&self, source: &str, result_type: Returns) -> Result<Type, CompileError> {
+    pub fn check(&self, source: &str, result_type: ResultType) -> Result<Type, CompileError> {
         let check_type = |type_: &Type| match result_type.allows(type_) {
             true => Ok(()),
             false => Err(CompileError::invalid(format!(
@@ -172,30 +165,28 @@ impl Default for Scope {
 /// Type provider for the declared object types and, optionally, the mutation types.
 struct ScopeTypes {
     table: TypeTable,
-    #[deprecated(note = "constructs=>has_mutation_types")]
-    constructs: bool,
+    has_mutation_types: bool,
 }
 
-impl Types for ScopeTypes {
+impl TypeProvider for ScopeTypes {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
         let mutation_field = || {
-            Constructed
+            MutationTypes
                 .field(object, field)
-                .filter(|_| self.constructs && Constructed.contains(object))
+                .filter(|_| self.has_mutation_types && MutationTypes.contains(object))
         };
         self.table.field(object, field).or_else(mutation_field)
     }
 
     fn contains(&self, object: &str) -> bool {
-        self.table.contains(object) || (self.constructs && Constructed.contains(object))
+        self.table.contains(object) || (self.has_mutation_types && MutationTypes.contains(object))
     }
 }
 
 /// The types that policy mutations can construct: `Object`, its field types, and `JSONPatch`.
-#[deprecated(note = "Constructed=>MutationTypes")]
-pub struct Constructed;
+pub struct MutationTypes;
 
-impl Types for Constructed {
+impl TypeProvider for MutationTypes {
     fn field(&self, object: &str, field: &str) -> Option<Type> {
         let is_patch_field = matches!(field, "op" | "path" | "from" | "value");
         (object != "JSONPatch" || is_patch_field).then_some(Type::Dyn)
@@ -264,7 +255,12 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn assert_rejected(scope: &Scope, source: &str, result_type: Returns, expected_message: &str) {
+    fn assert_rejected(
+        scope: &Scope,
+        source: &str,
+        result_type: ResultType,
+        expected_message: &str,
+    ) {
         let found = scope.check(source, result_type);
         assert!(
             found.as_ref().is_err_and(|error| error.to_string().contains(expected_message)),
@@ -283,46 +279,51 @@ mod tests {
             "authorizer.requestResource.check('create').allowed()",
             "oldObject == null || object.spec == oldObject.spec",
         ] {
-            assert_eq!(scope.check(source, Returns::Bool), Ok(Type::Bool), "{source}");
+            assert_eq!(scope.check(source, ResultType::Bool), Ok(Type::Bool), "{source}");
         }
         assert_rejected(
             &scope,
             "... [] bad expression",
-            Returns::Bool,
+            ResultType::Bool,
             "compilation failed: ERROR: <input>:1:2: Syntax error",
         );
         assert_rejected(
             &scope,
             "request.nothing == ''",
-            Returns::Bool,
+            ResultType::Bool,
             "undefined field 'nothing'",
         );
         let no_pattern =
             "program instantiation failed: error parsing regexp: missing closing ): `(`";
-        assert_rejected(&scope, "request.name.find('(') == ''", Returns::Bool, no_pattern);
+        assert_rejected(&scope, "request.name.find('(') == ''", ResultType::Bool, no_pattern);
         assert_rejected(
             &scope,
             "params.max > 1",
-            Returns::Bool,
+            ResultType::Bool,
             "undeclared reference to 'params'",
         );
-        assert_rejected(&scope, "variables.a", Returns::Any, "undefined field 'a'");
-        assert_rejected(&scope, "1", Returns::Bool, "must evaluate to bool but got int");
-        assert_rejected(&scope, "object.spec", Returns::Bool, "must evaluate to bool but got dyn");
+        assert_rejected(&scope, "variables.a", ResultType::Any, "undefined field 'a'");
+        assert_rejected(&scope, "1", ResultType::Bool, "must evaluate to bool but got int");
+        assert_rejected(
+            &scope,
+            "object.spec",
+            ResultType::Bool,
+            "must evaluate to bool but got dyn",
+        );
         assert_rejected(
             &scope,
             "1",
-            Returns::TextOrNull,
+            Returns::StringOrNull,
             "must evaluate to one of [string null_type] but got int",
         );
         scope.declare("a", Type::Int);
         scope.params = Some(Type::Dyn);
-        assert_eq!(scope.check("variables.a > params.max", Returns::Bool), Ok(Type::Bool));
-        scope.authorizer = false;
+        assert_eq!(scope.check("variables.a > params.max", ResultType::Bool), Ok(Type::Bool));
+        scope.has_authorizer = false;
         assert_rejected(
             &scope,
             "authorizer.path('/').check('get').allowed()",
-            Returns::Bool,
+            ResultType::Bool,
             "undeclared reference to 'authorizer'",
         );
     }
@@ -332,12 +333,12 @@ mod tests {
         let mut scope = Scope::new();
         let configuration = "Object{spec: Object.spec{replicas: 1}}";
         let patch = "[JSONPatch{op: 'add', path: '/a', value: 'b'}]";
-        assert_rejected(&scope, configuration, Returns::Any, "compilation failed");
-        scope.constructs = true;
+        assert_rejected(&scope, configuration, ResultType::Any, "compilation failed");
+        scope.has_mutation_types = true;
         for (source, result_type) in [
-            (configuration, Returns::Configuration),
-            (patch, Returns::Patch),
-            ("[]", Returns::Patch),
+            (configuration, Returns::ApplyConfiguration),
+            (patch, Returns::JsonPatch),
+            ("[]", Returns::JsonPatch),
         ] {
             assert!(
                 scope.check(source, result_type).is_ok(),
@@ -348,13 +349,13 @@ mod tests {
         assert_rejected(
             &scope,
             patch,
-            Returns::Configuration,
+            Returns::ApplyConfiguration,
             "must evaluate to Object but got list(JSONPatch)",
         );
         assert_rejected(
             &scope,
             "'x'",
-            Returns::Patch,
+            Returns::JsonPatch,
             "must evaluate to list(JSONPatch) but got string",
         );
     }

@@ -47,20 +47,18 @@ impl<'a> At<'a> {
 
     /// Iterates over the items of the list in `field`.
     pub fn items(&self, field: &str) -> impl Iterator<Item = Self> + use<'a> {
-        self.get(field).each()
+        self.get(field).elements()
     }
 
     /// Iterates over the items of this value, if it is a list.
-    #[deprecated(note = "each=>elements")]
-    pub fn each(&self) -> impl Iterator<Item = Self> + use<'a> {
+    pub fn elements(&self) -> impl Iterator<Item = Self> + use<'a> {
         let path = self.path.clone();
         let list = self.value.as_array().into_iter().flatten();
         list.enumerate().map(move |(index, value)| Self { value, path: path.index(index) })
     }
 
     /// Iterates over the entries of the map in `field`.
-    #[deprecated(note = "members=>entries")]
-    pub fn members(&self, field: &str) -> impl Iterator<Item = (&'a str, Self)> + use<'a> {
+    pub fn entries(&self, field: &str) -> impl Iterator<Item = (&'a str, Self)> + use<'a> {
         let at = self.get(field);
         let map = at.value.as_object().into_iter().flatten();
         map.map(move |(key, value)| (key.as_str(), Self { value, path: at.path.key(key) }))
@@ -119,14 +117,13 @@ impl<'a> At<'a> {
     }
 
     /// Reports an `Invalid` error that quotes `value` instead of the field's value.
-    #[deprecated(note = "quote=>invalid_value")]
-    pub fn quote(&self, value: &Value, detail: impl Into<String>, errors: &mut Errors) {
+    pub fn invalid_value(&self, value: &Value, detail: impl Into<String>, errors: &mut Errors) {
         errors.push(FieldError::invalid(&self.path, value, detail));
     }
 
     /// Reports an `Invalid` error for a string. An absent value is quoted as `""`.
     pub fn invalid_string(&self, detail: impl Into<String>, errors: &mut Errors) {
-        self.quote(&json!(self.text()), detail, errors);
+        self.invalid_value(&json!(self.text()), detail, errors);
     }
 
     /// Reports a `Required` error for each of `fields` that is absent or empty.
@@ -170,8 +167,7 @@ impl<'a> At<'a> {
     }
 
     /// Reports a `TooMany` error if there are more than `limit` items.
-    #[deprecated(note = "too_many=>max_items")]
-    pub fn too_many(&self, limit: usize, errors: &mut Errors) {
+    pub fn max_items(&self, limit: usize, errors: &mut Errors) {
         if self.len() > limit {
             errors.push(FieldError {
                 type_: ErrorType::TooMany,
@@ -240,8 +236,7 @@ impl<'a> At<'a> {
     }
 
     /// Validates the string with a name rule, unless it is empty.
-    #[deprecated(note = "named=>validate_if_non_empty")]
-    pub fn named(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
+    pub fn validate_if_non_empty(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if !self.text().is_empty() {
             rule(self.text()).into_iter().for_each(|reason| self.invalid(reason, errors));
         }
@@ -250,7 +245,7 @@ impl<'a> At<'a> {
     /// Requires a non-empty string that satisfies a name rule.
     pub fn require_valid_name(&self, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
         if self.must_be_set(errors) {
-            self.named(rule, errors);
+            self.validate_if_non_empty(rule, errors);
         }
     }
 
@@ -269,14 +264,14 @@ impl<'a> At<'a> {
         };
         names::dns_subdomain(domain)
             .into_iter()
-            .for_each(|reason| self.quote(&json!(domain), reason, errors));
+            .for_each(|reason| self.invalid_value(&json!(domain), reason, errors));
         if !path
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%!$&'()*+,;=:".contains(&byte))
         {
             let detail =
                 "Invalid path (regex used for validation is '[A-Za-z0-9/\\-._~%!$&'()*+,;=:]+')";
-            self.quote(&json!(path), detail, errors);
+            self.invalid_value(&json!(path), detail, errors);
         }
     }
 
@@ -313,7 +308,7 @@ impl<'a> At<'a> {
 
     /// Like `duplicate`, but prints the value as the Kubernetes internal type `type_name`.
     pub fn duplicate_as(&self, type_name: &str, errors: &mut Errors) {
-        let value = internal::quote(type_name, self.value);
+        let value = internal::format_value(type_name, self.value);
         errors.push(FieldError { value, ..FieldError::duplicate(&self.path, &Value::Null) });
     }
 
@@ -347,8 +342,7 @@ impl<'a> At<'a> {
     }
 
     /// Like [`At::label_selector`], and returns whether the selector is valid.
-    #[deprecated(note = "is_label_selector=>check_label_selector")]
-    pub fn is_label_selector(&self, errors: &mut Errors) -> bool {
+    pub fn check_label_selector(&self, errors: &mut Errors) -> bool {
         let error_count = errors.len();
         self.label_selector(errors);
         errors.len() == error_count
@@ -369,17 +363,16 @@ impl<'a> At<'a> {
     pub fn label_selector(&self, errors: &mut Errors) {
         validate::labels(self.value.get("matchLabels"), &self.path.field("matchLabels"), errors);
         for expression in self.items("matchExpressions") {
-            if !expression.operands(errors) {
+            if !expression.validate_operator_values(errors) {
                 expression.get("operator").invalid("not a valid selector operator", errors);
             }
-            expression.label_and_values(errors);
+            expression.validate_key_and_values(errors);
         }
     }
 
     /// Checks that a selector requirement has values if and only if its operator takes them.
     /// Returns false for an unknown operator.
-    #[deprecated(note = "operands=>validate_operator_values")]
-    pub fn operands(&self, errors: &mut Errors) -> bool {
+    pub fn validate_operator_values(&self, errors: &mut Errors) -> bool {
         let values = self.get("values");
         match self.get("operator").text() {
             "In" | "NotIn" if values.is_empty() => {
@@ -398,8 +391,7 @@ impl<'a> At<'a> {
     }
 
     /// Validates the key and values of a label selector requirement.
-    #[deprecated(note = "label_and_values=>validate_key_and_values")]
-    pub fn label_and_values(&self, errors: &mut Errors) {
+    pub fn validate_key_and_values(&self, errors: &mut Errors) {
         self.get("key").validate_with(names::qualified_name, errors);
         self.items("values").for_each(|value| value.validate_with(names::label_value, errors));
     }
@@ -418,8 +410,7 @@ fn parse_percent(text: &str) -> Option<u64> {
 
 /// Whether a label selector matches a JSON map of labels.
 #[must_use]
-#[deprecated(note = "selects=>selector_matches")]
-pub fn selects(selector: &Value, labels: &Value) -> bool {
+pub fn selector_matches(selector: &Value, labels: &Value) -> bool {
     let labels = labels.as_object().into_iter().flatten();
     let labels: std::collections::BTreeMap<String, String> = labels
         .map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().to_owned()))

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{At, selects};
+use super::{At, selector_matches};
 use crate::{
     field::FieldError,
     internal, names,
@@ -63,7 +63,7 @@ pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
     let selector = At::root(object).get("spec.selector");
     if selector.is_absent() {
         selector.required("", errors);
-    } else if !selector.is_label_selector(errors) {
+    } else if !selector.check_label_selector(errors) {
         selector.invalid_selector("invalid label selector", errors);
         return false;
     } else if LabelSelector::from_value(selector.value).is_empty() {
@@ -78,7 +78,9 @@ pub fn workload_selector(object: &Value, errors: &mut Vec<FieldError>) -> bool {
 /// nothing.
 pub fn selector_matches_template(spec: &At<'_>, errors: &mut Vec<FieldError>) {
     let labels = spec.get("template.metadata.labels");
-    if spec.get("selector").is_absent() || !selects(spec.get("selector").value, labels.value) {
+    if spec.get("selector").is_absent()
+        || !selector_matches(spec.get("selector").value, labels.value)
+    {
         labels.invalid("`selector` does not match template `labels`", errors);
     }
 }
@@ -112,7 +114,7 @@ pub fn port(value: &Value, field: &str, errors: &mut Vec<FieldError>) {
 /// The error for an unsupported update strategy type. The value is printed as Kubernetes' internal
 /// type.
 pub fn unknown_strategy(strategy: &At<'_>, supported: &[&str]) -> FieldError {
-    let value = internal::quote("apps.DeploymentStrategy", strategy.value);
+    let value = internal::format_value("apps.DeploymentStrategy", strategy.value);
     FieldError { value, ..FieldError::not_supported(&strategy.path, &Value::Null, supported) }
 }
 

@@ -29,8 +29,7 @@ pub enum Approval {
 impl Approval {
     /// The CRD's approval state; `None` if its group is not protected.
     #[must_use]
-    #[deprecated(note = "of=>from_crd")]
-    pub fn of(crd: &Value) -> Option<Self> {
+    pub fn from_crd(crd: &Value) -> Option<Self> {
         let group = text(crd, "/spec/group");
         let is_protected = ["k8s.io", "kubernetes.io"]
             .iter()
@@ -62,7 +61,7 @@ impl Approval {
 
 /// Sets the `KubernetesAPIApprovalPolicyConformant` condition of a CRD in a protected group.
 pub fn set_approval_condition(crd: &mut Value, now: Timestamp) {
-    let (status, reason, message) = match Approval::of(crd) {
+    let (status, reason, message) = match Approval::from_crd(crd) {
         None => return,
         Some(Approval::Approved(message)) => ("True", "ApprovedAnnotation", message),
         Some(Approval::Bypassed(message)) => ("False", "UnapprovedAnnotation", message),

@@ -14,8 +14,7 @@ const DASHES: &str = "-----";
 
 /// The error for an invalid CA bundle in `spec.conversion`. An absent bundle is valid.
 #[must_use]
-#[deprecated(note = "problem=>validation_error")]
-pub fn problem(conversion: &Value) -> Option<String> {
+pub fn validation_error(conversion: &Value) -> Option<String> {
     let bundle = conversion
         .at("/webhook/clientConfig/caBundle")?
         .as_str()
@@ -126,8 +125,8 @@ mod tests {
                 json!({"webhook": {"clientConfig": {"caBundle": BASE64_STANDARD.encode(&bundle)}}});
             let expected =
                 expected.map(|expected| format!("unable to load root certificates: {expected}"));
-            assert_eq!(problem(&conversion), expected, "{bundle}");
+            assert_eq!(validation_error(&conversion), expected, "{bundle}");
         }
-        assert_eq!(problem(&json!({"strategy": "None"})), None);
+        assert_eq!(validation_error(&json!({"strategy": "None"})), None);
     }
 }

@@ -67,11 +67,11 @@ fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::crd::Definition;
+    use crate::custom::crd::Crd;
 
     #[test]
     fn cells_are_evaluated_from_json_paths() {
-        let crd = Definition::parse(&json!({
+        let crd = Crd::parse(&json!({
             "spec": {
                 "group": "g",
                 "names": {"kind": "K"},

@@ -9,7 +9,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
-use kontiki_cel::{Extent, Program, Sizes, Type, TypeTable, escape};
+use kontiki_cel::{DeclaredSize, Program, Type, TypeTable, VariableSizes, escape};
 use serde_json::Value;
 
 use super::{
@@ -104,7 +104,7 @@ impl Estimator {
         name: &str,
         path: &str,
         cardinality: Option<u64>,
-        extent: &Extent,
+        extent: &DeclaredSize,
     ) {
         if !schema.rules.is_empty()
             && let Some(type_) = declare(
@@ -114,7 +114,7 @@ impl Estimator {
                 &mut TypeTable::default(),
             )
         {
-            self.rules(
+            self.estimate_rules(
                 schema,
                 &type_,
                 path,
@@ -162,20 +162,19 @@ impl Estimator {
     }
 
     /// Estimates the costs of a node's rules, for a cardinality of `cardinality`.
-    #[deprecated(note = "rules=>estimate_rules")]
-    fn rules(
+    fn estimate_rules(
         &mut self,
         schema: &Schema,
         type_: &Type,
         path: &str,
         cardinality: u64,
-        extent: &Extent,
+        extent: &DeclaredSize,
     ) {
         for (index, rule) in schema.rules.iter().enumerate() {
             let environment = rules::environment(rule, type_, &self.types);
             let cost = |source: &str| {
                 Program::compile(source, &environment)
-                    .map_or(0, |program| program.cost(&environment, Sizes::Same(extent)))
+                    .map_or(0, |program| program.cost(&environment, Sizes::Uniform(extent)))
             };
             let path = format!("{path}.x-kubernetes-validations[{index}]");
             self.estimates.push(Estimate {
@@ -197,8 +196,10 @@ impl Estimator {
 /// The factor by which a node multiplies its children's cardinality; `None` if unbounded.
 fn cardinality_factor(schema: &Schema) -> Option<u64> {
     match schema.type_.as_str() {
-        "object" if !matches!(schema.additional, Additional::Unset) => schema.checks.max_properties,
-        "array" => schema.checks.max_items,
+        "object" if !matches!(schema.additional, Additional::Unset) => {
+            schema.constraints.max_properties
+        }
+        "array" => schema.constraints.max_items,
         _ => Some(1),
     }
 }
@@ -210,20 +211,22 @@ fn min_json_bytes(schema: &Schema) -> u64 {
 /// The size limits of a schema's values.
 struct SizeBounds {
     /// Maximum sizes, for CEL's cost estimator.
-    extent: Extent,
+    extent: DeclaredSize,
     /// Minimum length as JSON.
     min_bytes: u64,
 }
 
 /// `None` if the schema's values are not exposed to CEL.
 fn size_bounds(schema: &Schema, is_resource: bool) -> Option<SizeBounds> {
-    let scalar =
-        |size, min_bytes| SizeBounds { extent: Extent { size, ..Extent::default() }, min_bytes };
+    let scalar = |size, min_bytes| SizeBounds {
+        extent: DeclaredSize { size, ..DeclaredSize::default() },
+        min_bytes,
+    };
     let collection = |size, items| SizeBounds {
-        extent: Extent { size, items: Some(Box::new(items)), ..Extent::default() },
+        extent: DeclaredSize { size, items: Some(Box::new(items)), ..DeclaredSize::default() },
         min_bytes: 2,
     };
-    let constraints = &schema.checks;
+    let constraints = &schema.constraints;
     // A character takes up to four bytes. The 2 subtracted below accounts for the quotes.
     let max_bytes = constraints.max_length.map(|max| max.saturating_mul(4));
     if schema.int_or_string {
@@ -265,8 +268,8 @@ fn size_bounds(schema: &Schema, is_resource: bool) -> Option<SizeBounds> {
                 scalar(max_bytes.or(max_enum_bytes).unwrap_or(REQUEST_BYTES_MAX - 2), 2)
             }
         },
-        "boolean" => SizeBounds { extent: Extent::default(), min_bytes: 4 },
-        "number" | "integer" => SizeBounds { extent: Extent::default(), min_bytes: 1 },
+        "boolean" => SizeBounds { extent: DeclaredSize::default(), min_bytes: 4 },
+        "number" | "integer" => SizeBounds { extent: DeclaredSize::default(), min_bytes: 1 },
         _ => return None,
     })
 }
@@ -276,7 +279,7 @@ fn object_size_bounds(schema: &Schema, is_resource: bool) -> SizeBounds {
     let mut min_bytes = 2;
     for (property, field) in &schema.properties {
         let Some(bounds) = size_bounds(field, field.embedded_resource) else { continue };
-        if schema.checks.required.contains(property) && field.default.is_none() {
+        if schema.constraints.required.contains(property) && field.default.is_none() {
             min_bytes += u64::try_from(property.len()).unwrap_or_default() + bounds.min_bytes + 4;
         }
         if let Some(escaped) = escape(property) {
@@ -284,12 +287,15 @@ fn object_size_bounds(schema: &Schema, is_resource: bool) -> SizeBounds {
         }
     }
     if is_resource {
-        let name = || Extent { size: REQUEST_BYTES_MAX - 2, ..Extent::default() };
+        let name = || DeclaredSize { size: REQUEST_BYTES_MAX - 2, ..DeclaredSize::default() };
         let names = ["name", "generateName"].map(|field| (field.to_owned(), name()));
-        fields.insert("metadata".into(), Extent { fields: names.into(), ..Extent::default() });
+        fields.insert(
+            "metadata".into(),
+            DeclaredSize { fields: names.into(), ..DeclaredSize::default() },
+        );
         fields.extend(["kind", "apiVersion"].map(|field| (field.to_owned(), name())));
     }
-    SizeBounds { extent: Extent { fields, ..Extent::default() }, min_bytes }
+    SizeBounds { extent: DeclaredSize { fields, ..DeclaredSize::default() }, min_bytes }
 }
 
 #[cfg(test)]

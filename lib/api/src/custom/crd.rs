@@ -22,7 +22,7 @@ use super::{
     defaults,
     rules::{self, Rules},
     schema::Schema,
-    versions::rank,
+    versions::version_sort_key,
 };
 use crate::{
     jsonpath::JsonPath,
@@ -49,8 +49,7 @@ pub struct Names {
 
 /// A parsed CRD.
 #[derive(Debug)]
-#[deprecated(note = "Definition=>Crd")]
-pub struct Definition {
+pub struct Crd {
     /// The CRD's name, `PLURAL.GROUP`.
     pub name: String,
     /// Distinguishes a recreated CRD with the same name.
@@ -87,11 +86,9 @@ pub struct Version {
     pub deprecation_warning: Option<String>,
     /// The schema's JSON, compressed because it is most of a CRD and rarely read; empty for legacy
     /// CRDs without one.
-    #[deprecated(note = "written_schema=>compressed_schema")]
-    written_schema: Box<[u8]>,
+    compressed_schema: Box<[u8]>,
     /// Whether the CRD has the legacy `spec.preserveUnknownFields`, which disables pruning.
-    #[deprecated(note = "is_open=>preserve_unknown_fields")]
-    pub is_open: bool,
+    pub preserve_unknown_fields: bool,
     schema: OnceLock<Option<Schema>>,
     rules: OnceLock<Option<Rules>>,
     /// Whether there is a status subresource.
@@ -176,18 +173,17 @@ pub fn has_condition(object: &Value, type_: &str) -> bool {
         .any(|condition| condition["type"] == type_ && condition["status"] == "True")
 }
 
-impl Definition {
+impl Crd {
     /// Parses a CustomResourceDefinition.
     #[must_use]
     pub fn parse(object: &Value) -> Self {
-        Self::parse_after(object, None)
+        Self::parse_reusing(object, None)
     }
 
     /// Like `parse`, but reuses the versions of `previous`, with their compiled schemas and rules,
     /// if the spec is unchanged.
     #[must_use]
-    #[deprecated(note = "parse_after=>parse_reusing")]
-    pub fn parse_after(object: &Value, previous: Option<&Self>) -> Self {
+    pub fn parse_reusing(object: &Value, previous: Option<&Self>) -> Self {
         let uid = meta::uid(object);
         let generation = meta::generation(object);
         let previous = previous.filter(|previous| {
@@ -203,7 +199,7 @@ impl Definition {
             versions().filter(|version| version["served"] == true && version["deprecated"] != true);
         let preferred = recommendable
             .map(|version| text(version, "/name"))
-            .min_by_key(|name| rank(name))
+            .min_by_key(|name| version_sort_key(name))
             .unwrap_or_default();
         Self {
             name: meta::name(object).to_owned(),
@@ -271,9 +267,8 @@ fn read_all(mut reader: impl Read) -> Vec<u8> {
 impl Version {
     /// The original `openAPIV3Schema`; null if there is none.
     #[must_use]
-    #[deprecated(note = "written_schema=>raw_schema")]
-    pub fn written_schema(&self) -> Value {
-        let json = read_all(DeflateDecoder::new(&*self.written_schema));
+    pub fn raw_schema(&self) -> Value {
+        let json = read_all(DeflateDecoder::new(&*self.compressed_schema));
         serde_json::from_slice(&json).unwrap_or_default()
     }
 
@@ -281,14 +276,14 @@ impl Version {
     #[must_use]
     pub fn schema(&self) -> Option<&Schema> {
         let parse = || {
-            let mut schema = Schema::parse(&self.written_schema());
+            let mut schema = Schema::parse(&self.raw_schema());
             defaults::clean(&mut schema);
-            if self.is_open {
+            if self.preserve_unknown_fields {
                 schema.preserve_unknown_for_apply();
             }
             schema
         };
-        self.schema.get_or_init(|| (!self.written_schema.is_empty()).then(parse)).as_ref()
+        self.schema.get_or_init(|| (!self.compressed_schema.is_empty()).then(parse)).as_ref()
     }
 
     /// The CEL rules, if any, compiled on first use.
@@ -311,7 +306,7 @@ impl Version {
         let schema = version.at("/schema/openAPIV3Schema").filter(|schema| schema.is_object());
         let warning = version["deprecationWarning"].as_str().map(str::to_owned);
         let default_text = || {
-            let recommendation = if rank(preferred) < rank(name) {
+            let recommendation = if version_sort_key(preferred) < version_sort_key(name) {
                 format!("; use {group}/{preferred} {kind}")
             } else {
                 String::new()
@@ -353,8 +348,8 @@ impl Version {
             storage: version["storage"] == true,
             deprecation_warning: (version["deprecated"] == true)
                 .then(|| warning.unwrap_or_else(default_text)),
-            written_schema: schema.map(compress).unwrap_or_default(),
-            is_open: spec["preserveUnknownFields"] == true,
+            compressed_schema: schema.map(compress).unwrap_or_default(),
+            preserve_unknown_fields: spec["preserveUnknownFields"] == true,
             schema: OnceLock::new(),
             rules: OnceLock::new(),
             has_status: version.at("/subresources/status").is_some_and(Value::is_object),
@@ -401,9 +396,9 @@ mod tests {
                 "status": {"conditions": [{"type": "Established", "status": established}]},
             })
         };
-        let first = Definition::parse(&object(1, "a", "False"));
+        let first = Crd::parse(&object(1, "a", "False"));
         assert_eq!(first.versions[0].schema().map(|schema| schema.description.as_str()), Some("d"));
-        let established = Definition::parse_after(&object(1, "a", "True"), Some(&first));
+        let established = Crd::parse_reusing(&object(1, "a", "True"), Some(&first));
         assert!(
             established.is_served
                 && !first.is_served
@@ -412,7 +407,7 @@ mod tests {
         for other in [object(2, "a", "True"), object(1, "b", "True")] {
             assert!(!Arc::ptr_eq(
                 &first.versions,
-                &Definition::parse_after(&other, Some(&first)).versions
+                &Crd::parse_reusing(&other, Some(&first)).versions
             ));
         }
     }
@@ -424,7 +419,7 @@ mod tests {
             "spec": {"versions": [{"schema": {"openAPIV3Schema": {"properties": {"spec": spec}}}}]},
         });
         let preserve_unknown_fields = |object: &Value| {
-            let crd = Definition::parse(object);
+            let crd = Crd::parse(object);
             crd.versions[0].schema().map(|schema| {
                 schema.apply_preserves_unknown && schema.properties["spec"].apply_preserves_unknown
             })

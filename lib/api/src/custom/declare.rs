@@ -27,7 +27,7 @@ pub fn declare(
             let item = declare(items, &format!("{name}.@items"), items.embedded_resource, table)?;
             Type::List(item.into(), list_type(schema))
         }
-        "string" => match schema.checks.format.as_str() {
+        "string" => match schema.constraints.format.as_str() {
             "byte" => Type::Bytes,
             "date-time" | "date" => Type::Timestamp,
             "duration" => Type::Duration,
@@ -75,7 +75,7 @@ fn object(schema: &Schema, name: &str, is_resource: bool, table: &mut TypeTable)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kontiki_cel::Types;
+    use kontiki_cel::TypeProvider;
     use serde_json::json;
 
     #[test]

@@ -43,7 +43,8 @@ pub fn decode(
     version: &Version,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
-    let unrecognized = |error: DecodeError| decode::unrecognized(kind, body, &error.to_string());
+    let unrecognized =
+        |error: DecodeError| decode::unrecognized_body_error(kind, body, &error.to_string());
     let (mut object, duplicates) = match decode::parse(body) {
         Ok(parsed) => parsed,
         Err(error) => {
@@ -116,7 +117,7 @@ pub fn clean(
         unknown.extend(clean_metadata(metadata, "metadata")?);
     }
     if let Some(schema) = version.schema() {
-        if !version.is_open {
+        if !version.preserve_unknown_fields {
             prune::prune(object, schema, true, Some(&mut unknown));
             if nulls == Nulls::Drop {
                 prune::prune_nulls(object, schema);
@@ -152,7 +153,7 @@ fn clean_metadata(metadata: &mut Value, path: &str) -> Result<Vec<String>, Decod
             finding.strip_prefix("unknown field \"").and_then(|field| field.strip_suffix('"'));
         field.map(|field| format!("{path}.{field}"))
     };
-    Ok(problems.strict.iter().filter_map(strip).collect())
+    Ok(problems.strict_errors.iter().filter_map(strip).collect())
 }
 
 /// Checks that an embedded resource's `apiVersion` and `kind` are strings, and normalizes its
@@ -199,7 +200,7 @@ fn check_embedded_resources(
             }
             for (name, value) in map.iter_mut() {
                 let Some(field) = schema.member(name) else { continue };
-                check_embedded_resources(value, field, &schema.step(path, name), unknown)?;
+                check_embedded_resources(value, field, &schema.child_path(path, name), unknown)?;
             }
         }
         Value::Array(items) => {
@@ -282,11 +283,11 @@ pub fn repair_root_metadata(object: &mut Value) {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::crd::Definition;
+    use crate::custom::crd::Crd;
     use serde_json::json;
 
-    fn crd(schema: Value) -> Definition {
-        Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
+    fn crd(schema: Value) -> Crd {
+        Crd::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}))
     }
 
@@ -350,7 +351,7 @@ mod tests {
             "spec": {"replicas": 1},
         });
         let kept = |crd: &Value| {
-            let crd = Definition::parse(crd);
+            let crd = Crd::parse(crd);
             let decoded = decode(
                 object.to_string().as_bytes(),
                 "g/v1",

@@ -9,7 +9,7 @@ use super::{
     decode, embedded, prune, rules,
     schema::{Additional, Schema},
     validate,
-    validation_result::within,
+    validation_result::prefix_path,
 };
 use crate::field::FieldError;
 
@@ -186,7 +186,7 @@ impl DefaultsValidator<'_> {
         self.errors.extend(
             errors
                 .into_iter()
-                .map(|error| FieldError { field: within(path, &error.field), ..error }),
+                .map(|error| FieldError { field: prefix_path(path, &error.field), ..error }),
         );
     }
 }

@@ -7,45 +7,47 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use super::{crd::Version, shape, strategy::Served};
+use super::{crd::Version, shape, strategy::ServedVersion};
 use crate::managed::{
-    Owned, Versions,
+    ObjectSchema, Versions,
     shape::{Kind, Node},
 };
 
 /// Invokes `call` with a version's schema in the form that field management uses.
-pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&Owned<'_>) -> R) -> R {
+pub(super) fn with_schema<R>(version: &Version, call: impl FnOnce(&ObjectSchema<'_>) -> R) -> R {
     let implicit = Arc::default();
     match version.schema() {
         Some(schema) => {
             let root = shape::Root(schema);
-            call(&Owned { node: Node { kind: Kind::Object(&root), atomic: false }, implicit })
+            call(&ObjectSchema {
+                node: Node { kind: Kind::Object(&root), atomic: false },
+                implicit,
+            })
         }
-        None => call(&Owned { node: Node::ANY, implicit }),
+        None => call(&ObjectSchema { node: Node::ANY, implicit }),
     }
 }
 
 /// All versions of a served resource's CRD.
-#[deprecated(note = "Defined=>CrdVersions")]
-pub struct Defined<'s>(pub &'s Served);
+pub struct CrdVersions<'s>(pub &'s ServedVersion);
 
-impl Defined<'_> {
+impl CrdVersions<'_> {
     fn find_version(&self, api_version: &str) -> Option<&Version> {
-        let crd = &self.0.definition;
+        let crd = &self.0.crd;
         crd.versions.iter().find(|version| crd.api_version(&version.name) == api_version)
     }
 }
 
-impl Versions for Defined<'_> {
-    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>)) {
-        let uses_webhook = self.0.definition.webhook.is_some();
+impl Versions for CrdVersions<'_> {
+    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&ObjectSchema<'_>)) {
+        let uses_webhook = self.0.crd.webhook.is_some();
         let version =
             if uses_webhook { Some(self.0.version()) } else { self.find_version(api_version) };
         version.into_iter().for_each(|version| with_schema(version, &mut *call));
     }
 
     fn convert(&self, object: &Value, api_version: &str) -> Option<Value> {
-        if self.0.definition.webhook.is_some() {
+        if self.0.crd.webhook.is_some() {
             return Some(object.clone());
         }
         self.find_version(api_version)?;
@@ -67,8 +69,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        custom::crd::Definition,
-        managed::{Application, FieldSet, Writer, apply},
+        custom::crd::Crd,
+        managed::{ApplyParams, FieldSet, Writer, apply},
         object::meta,
         status::Status,
     };
@@ -87,21 +89,23 @@ mod tests {
             "items": item,
         });
         let schema = json!({"type": "object", "properties": {"items": items_schema}});
-        let crd = Definition::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
+        let crd = Crd::parse(&json!({"spec": {"group": "g", "names": {"kind": "K"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
-        let served = Served::new(&Arc::new(crd), 0).unwrap();
+        let served = ServedVersion::new(&Arc::new(crd), 0).unwrap();
         let config =
             json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "a"}, "items": items});
         let writer =
             Writer { manager, api_version: "g/v1", subresource: "", now: Timestamp::UNIX_EPOCH };
-        let request = Application {
+        let request = ApplyParams {
             config: &config,
             writer,
             kind: "K",
             force: false,
             ignored: &FieldSet::default(),
         };
-        served.owned(|object_schema| apply(object_schema, &Defined(&served), live, &request))
+        served.with_object_schema(|object_schema| {
+            apply(object_schema, &CrdVersions(&served), live, &request)
+        })
     }
 
     #[test]

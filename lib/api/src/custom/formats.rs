@@ -110,10 +110,11 @@ pub fn is_valid(format: &str, text: &str) -> bool {
         "cidr" => Cidr::parse(text).is_some(),
         "creditcard" => is_credit_card(text),
         "date" => is_date(text),
-        "duration" => kontiki_cel::parse_duration_in_words(text).is_some(),
+        "duration" => kontiki_cel::parse_duration_with_unit_names(text).is_some(),
         "email" => is_email(text),
         "ipv4" => {
-            cidr::decimal(text).is_some() || text.contains('.') && text.parse::<Ipv6Addr>().is_ok()
+            cidr::parse_decimal_ipv4(text).is_some()
+                || text.contains('.') && text.parse::<Ipv6Addr>().is_ok()
         }
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "isbn" => is_isbn10(text) || is_isbn13(text),

@@ -21,7 +21,7 @@ fn visit(value: &Value, schema: &Schema, path: &Path<'_>, errors: &mut Vec<Field
         Value::Object(map) => {
             for (name, value) in map {
                 if let Some(field) = schema.member(name) {
-                    visit(value, field, &schema.step(path, name), errors);
+                    visit(value, field, &schema.child_path(path, name), errors);
                 }
             }
         }

@@ -14,15 +14,14 @@ use crate::object::{Pointer, set_condition};
 
 /// Names that are taken in a group.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Taken=>UsedNames")]
-pub struct Taken {
+pub struct UsedNames {
     /// Plurals, singulars and short names.
     pub resources: BTreeSet<String>,
     /// Kinds and list kinds.
     pub kinds: BTreeSet<String>,
 }
 
-impl Taken {
+impl UsedNames {
     /// Adds a CRD's accepted names.
     pub fn add(&mut self, names: &Names) {
         self.resources.extend(
@@ -43,7 +42,11 @@ struct Conflict {
 }
 
 /// Returns the accepted names, and the conflict if any requested name is in use.
-fn accept(requested: &Names, accepted: &Names, used_names: &Taken) -> (Names, Option<Conflict>) {
+fn accept(
+    requested: &Names,
+    accepted: &Names,
+    used_names: &UsedNames,
+) -> (Names, Option<Conflict>) {
     let mut names = accepted.clone();
     let in_use = |name: &str| format!("{name:?} is already in use");
     let accept_name = |requested: &str,
@@ -99,7 +102,7 @@ fn accept(requested: &Names, accepted: &Names, used_names: &Taken) -> (Names, Op
 
 /// Returns the CRD with its accepted names and conditions updated.
 #[must_use]
-pub fn reconcile(object: &Value, used_names: &Taken, now: Timestamp) -> Value {
+pub fn reconcile(object: &Value, used_names: &UsedNames, now: Timestamp) -> Value {
     let mut updated = object.clone();
     let accepted = Names::parse(object.at("/status/acceptedNames").unwrap_or(&Value::Null));
     let (names, conflict) = accept(&Names::parse(&object["spec"]["names"]), &accepted, used_names);
@@ -118,10 +121,13 @@ pub fn reconcile(object: &Value, used_names: &Taken, now: Timestamp) -> Value {
     }
     let established = super::crd::has_condition(object, "Established");
     if !established && conflict.is_none() {
-        let (status, reason, message) = match ca_bundle::problem(&object["spec"]["conversion"]) {
-            Some(_) => ("False", "InvalidCABundle", "The conversion webhook CABundle is invalid"),
-            None => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
-        };
+        let (status, reason, message) =
+            match ca_bundle::validation_error(&object["spec"]["conversion"]) {
+                Some(_) => {
+                    ("False", "InvalidCABundle", "The conversion webhook CABundle is invalid")
+                }
+                None => ("True", "InitialNamesAccepted", "the initial names have been accepted"),
+            };
         set_condition(&mut updated, "Established", status, reason, message, now);
     } else if !established {
         set_condition(
@@ -171,11 +177,15 @@ mod tests {
     #[test]
     fn crd_without_name_conflicts_is_established() {
         let now = Timestamp::UNIX_EPOCH;
-        let updated = reconcile(&crd(), &Taken::default(), now);
+        let updated = reconcile(&crd(), &UsedNames::default(), now);
         assert_eq!(updated["status"]["acceptedNames"]["shortNames"], json!(["fo"]));
         assert_eq!(updated["status"]["conditions"][0]["reason"], "NoConflicts");
         assert_eq!(updated["status"]["conditions"][1]["reason"], "InitialNamesAccepted");
-        assert_eq!(reconcile(&updated, &Taken::default(), now), updated, "reconcile is idempotent");
+        assert_eq!(
+            reconcile(&updated, &UsedNames::default(), now),
+            updated,
+            "reconcile is idempotent"
+        );
     }
 
     #[test]
@@ -184,13 +194,17 @@ mod tests {
         let mut crd = crd();
         crd["spec"]["conversion"] =
             json!({"strategy": "Webhook", "webhook": {"clientConfig": {"caBundle": "Cg=="}}});
-        let updated = reconcile(&crd, &Taken::default(), now);
+        let updated = reconcile(&crd, &UsedNames::default(), now);
         let established = &updated["status"]["conditions"][1];
         assert_eq!(
             (&established["status"], &established["reason"]),
             (&json!("False"), &json!("InvalidCABundle"))
         );
-        assert_eq!(reconcile(&updated, &Taken::default(), now), updated, "reconcile is idempotent");
+        assert_eq!(
+            reconcile(&updated, &UsedNames::default(), now),
+            updated,
+            "reconcile is idempotent"
+        );
     }
 
     #[test]
@@ -199,12 +213,12 @@ mod tests {
         let mut old = crd();
         old["spec"]["preserveUnknownFields"] = json!(true);
         old["spec"]["versions"] = json!([{"name": "v1"}]);
-        let mut updated = reconcile(&old, &Taken::default(), now);
+        let mut updated = reconcile(&old, &UsedNames::default(), now);
         let reason = "spec.preserveUnknownFields: Invalid value: true: must be false";
         assert_eq!(updated["status"]["conditions"][2]["message"], reason);
         updated["spec"]["preserveUnknownFields"] = json!(false);
         assert_eq!(
-            reconcile(&updated, &Taken::default(), now)["status"]["conditions"]
+            reconcile(&updated, &UsedNames::default(), now)["status"]["conditions"]
                 .as_array()
                 .map(Vec::len),
             Some(2)
@@ -214,14 +228,14 @@ mod tests {
     #[test]
     fn conflicting_name_is_rejected_unless_already_accepted() {
         let now = Timestamp::UNIX_EPOCH;
-        let mut used_names = Taken::default();
+        let mut used_names = UsedNames::default();
         used_names.add(&Names { kind: "Foo".into(), plural: "bars".into(), ..Names::default() });
         let updated = reconcile(&crd(), &used_names, now);
         assert_eq!(updated["status"]["conditions"][0]["reason"], "KindConflict");
         assert_eq!(updated["status"]["conditions"][0]["message"], "\"Foo\" is already in use");
         assert_eq!(updated["status"]["conditions"][1]["status"], "False");
         assert_eq!(updated["status"]["acceptedNames"]["kind"], "");
-        let established = reconcile(&crd(), &Taken::default(), now);
+        let established = reconcile(&crd(), &UsedNames::default(), now);
         let later = reconcile(&established, &used_names, now);
         assert_eq!(
             later["status"]["conditions"][1]["status"], "True",
@@ -231,7 +245,7 @@ mod tests {
 
     #[test]
     fn kind_conflict_takes_precedence_over_short_name_conflict() {
-        let mut used_names = Taken::default();
+        let mut used_names = UsedNames::default();
         used_names.add(&Names {
             kind: "Foo".into(),
             short_names: vec!["fo".into()],

@@ -20,7 +20,7 @@ pub fn prune(
     is_resource: bool,
     unknown: Option<&mut Vec<String>>,
 ) {
-    Pruner { unknown }.value(value, Some(schema), &Path::ROOT, is_resource, false);
+    Pruner { unknown }.prune_value(value, Some(schema), &Path::ROOT, is_resource, false);
 }
 
 struct Pruner<'a> {
@@ -30,8 +30,7 @@ struct Pruner<'a> {
 impl Pruner<'_> {
     /// An object without a schema loses all its fields. `preserve_unknown` is set for the items of
     /// a list that preserves unknown fields.
-    #[deprecated(note = "value=>prune_value")]
-    fn value(
+    fn prune_value(
         &mut self,
         value: &mut Value,
         schema: Option<&Schema>,
@@ -52,9 +51,13 @@ impl Pruner<'_> {
                 let child_schema = schema.and_then(|schema| field_schema(schema, name));
                 let path = Path::Field(path, name);
                 match child_schema {
-                    Some(child_schema) => {
-                        self.value(inner, child_schema, &path, is_embedded(child_schema), false)
-                    }
+                    Some(child_schema) => self.prune_value(
+                        inner,
+                        child_schema,
+                        &path,
+                        is_embedded(child_schema),
+                        false,
+                    ),
                     None if preserve_unknown => {}
                     None => self.record_unknown(&path),
                 }
@@ -66,7 +69,7 @@ impl Pruner<'_> {
                     return;
                 }
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.value(
+                    self.prune_value(
                         item,
                         child_schema,
                         &Path::Index(path, index),

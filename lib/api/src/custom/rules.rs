@@ -47,7 +47,12 @@ impl Rules {
     ) -> Vec<FieldError> {
         let mut validator = Validator { types: &self.types, budget, errors: Vec::new() };
         // An exhausted budget is already recorded in `errors`.
-        let _ = validator.node(&self.root, object, OldValue { value: old, ancestor: None }, "");
+        let _ = validator.validate_node(
+            &self.root,
+            object,
+            OldValue { value: old, ancestor: None },
+            "",
+        );
         validator.errors
     }
 }
@@ -71,8 +76,7 @@ struct OldValue<'a> {
 
 impl<'a> OldValue<'a> {
     /// Descends into a child of `outer`. `value` is the child's old value.
-    #[deprecated(note = "inner=>child")]
-    fn inner(self, outer: &'a Value, value: Option<&'a Value>) -> Self {
+    fn child(self, outer: &'a Value, value: Option<&'a Value>) -> Self {
         Self { value, ancestor: self.value.map(|old| (outer, old)).or(self.ancestor) }
     }
 
@@ -83,8 +87,7 @@ impl<'a> OldValue<'a> {
 }
 
 impl Validator<'_> {
-    #[deprecated(note = "node=>validate_node")]
-    fn node<'v>(
+    fn validate_node<'v>(
         &mut self,
         node: &Node,
         value: &'v Value,
@@ -95,7 +98,7 @@ impl Validator<'_> {
         if !node.rules.is_empty() && !value.is_null() {
             let variables = self.variables(type_, value, old_value.value);
             for compiled in &node.rules {
-                self.rule(node, compiled, &variables, (value, old_value), path)?;
+                self.evaluate_rule(node, compiled, &variables, (value, old_value), path)?;
             }
         }
         match value {
@@ -112,7 +115,7 @@ impl Validator<'_> {
                         (true, false) => format!("{path}.{name}"),
                         (false, _) => format!("{path}[{name}]"),
                     };
-                    self.node(inner, member, old_value.inner(value, old), &path)?;
+                    self.validate_node(inner, member, old_value.child(value, old), &path)?;
                 }
             }
             Value::Array(items) => {
@@ -123,10 +126,10 @@ impl Validator<'_> {
                     .map(|old| OldItems::new(old, &node.list_keys));
                 for (index, item) in items.iter().enumerate() {
                     let old = old_items.as_ref().and_then(|old_items| old_items.find(item));
-                    self.node(
+                    self.validate_node(
                         inner,
                         item,
-                        old_value.inner(value, old),
+                        old_value.child(value, old),
                         &format!("{path}[{index}]"),
                     )?;
                 }
@@ -150,8 +153,7 @@ impl Validator<'_> {
         variables
     }
 
-    #[deprecated(note = "rule=>evaluate_rule")]
-    fn rule(
+    fn evaluate_rule(
         &mut self,
         node: &Node,
         compiled: &CompiledRule,
@@ -187,7 +189,7 @@ impl Validator<'_> {
             Ok(_) if !compiled.is_transition && old_value.is_unchanged(value) => {}
             Ok(_) => self.report_failure(node, compiled, &variables, value, path),
             Err(EvalError::CostExceeded) => {
-                let shown = shown(rule);
+                let shown = describe_rule(rule);
                 self.push_error(
                     node,
                     path,
@@ -199,7 +201,7 @@ impl Validator<'_> {
                 return Err(BudgetExhausted);
             }
             Err(error) if error == EvalError::no_such_overload() => {
-                let shown = shown(rule);
+                let shown = describe_rule(rule);
                 self.push_error(
                     node,
                     path,
@@ -209,9 +211,11 @@ impl Validator<'_> {
                     ),
                 );
             }
-            Err(error) => {
-                self.push_error(node, path, format!("{error} evaluating rule: {}", shown(rule)))
-            }
+            Err(error) => self.push_error(
+                node,
+                path,
+                format!("{error} evaluating rule: {}", describe_rule(rule)),
+            ),
         }
         if spent.is_err() {
             self.push_error(
@@ -250,7 +254,7 @@ impl Validator<'_> {
             // The next rule reports an exhausted budget.
             let _ = self.budget.spend(budget.spent());
             let value = value.ok()?;
-            sanitize_message(value.as_text()?)
+            sanitize_message(value.as_str()?)
         });
         let detail = match (computed_message, rule.message.trim()) {
             (Some(computed_message), _) => computed_message,
@@ -280,8 +284,7 @@ impl Validator<'_> {
     }
 }
 
-#[deprecated(note = "shown=>describe_rule")]
-fn shown(rule: &Rule) -> String {
+fn describe_rule(rule: &Rule) -> String {
     if rule.message.trim().is_empty() {
         rule.rule.trim().to_owned()
     } else {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{
     formats,
-    schema::{Checks, Schema},
+    schema::{Constraints, Schema},
     validation_result::{ValidationResult, error, error_path, pathless_error},
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 
 pub(super) fn check_enum(
     value: &Value,
-    constraints: &Checks,
+    constraints: &Constraints,
     path: &Path<'_>,
 ) -> Option<FieldError> {
     if constraints.enum_.is_empty()
@@ -41,7 +41,7 @@ fn json_equal(left: &Value, right: &Value) -> bool {
 /// The first length or pattern constraint that a string violates.
 pub(super) fn check_string(
     text: &str,
-    constraints: &Checks,
+    constraints: &Constraints,
     path: &Path<'_>,
 ) -> Option<FieldError> {
     let length = text.chars().count() as u64;
@@ -53,7 +53,7 @@ pub(super) fn check_string(
     }
     let detail = if let Some(min) = constraints.min_length.filter(|min| length < *min) {
         format!("{path} in body should be at least {min} chars long")
-    } else if constraints.expression.as_ref().is_some_and(|expression| !expression.is_match(text)) {
+    } else if constraints.regex.as_ref().is_some_and(|expression| !expression.is_match(text)) {
         format!("{path} in body should match '{}'", constraints.pattern)
     } else {
         return None;
@@ -63,7 +63,7 @@ pub(super) fn check_string(
 
 pub(super) fn check_format(
     text: &str,
-    constraints: &Checks,
+    constraints: &Constraints,
     path: &Path<'_>,
 ) -> Option<FieldError> {
     let detail = || format!("{path} in body must be of type {}: {text:?}", constraints.format);
@@ -73,13 +73,13 @@ pub(super) fn check_format(
 
 pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> ValidationResult {
     let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
-    let constraints = &schema.checks;
+    let constraints = &schema.constraints;
     let Some(number) = value.as_f64() else { return result };
     let violation = |detail: String| error(ErrorType::Invalid, path, value.clone(), detail);
-    let integer = value.as_i64().map_or_else(|| whole(number), |integer| Some(integer.into()));
+    let integer = value.as_i64().map_or_else(|| as_integer(number), |integer| Some(integer.into()));
     result.add_all(out_of_range("Checked", integer, schema, path));
     if let Some(factor) = constraints.multiple_of {
-        let (factor, limit_error) = limit("MultipleOf", factor, value, schema, path);
+        let (factor, limit_error) = effective_limit("MultipleOf", factor, value, schema, path);
         result.add_all(limit_error);
         if factor <= 0.0 {
             let detail =
@@ -90,7 +90,7 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> V
         }
     }
     if let Some(min) = constraints.minimum {
-        let (min, limit_error) = limit("Minimum boundary", min, value, schema, path);
+        let (min, limit_error) = effective_limit("Minimum boundary", min, value, schema, path);
         result.add_all(limit_error);
         if constraints.exclusive_minimum && number <= min {
             result.add(violation(format!("{path} in body should be greater than {min}")));
@@ -100,7 +100,7 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> V
         }
     }
     if let Some(max) = constraints.maximum {
-        let (max, limit_error) = limit("Maximum boundary", max, value, schema, path);
+        let (max, limit_error) = effective_limit("Maximum boundary", max, value, schema, path);
         result.add_all(limit_error);
         if constraints.exclusive_maximum && number >= max {
             result.add(violation(format!("{path} in body should be less than {max}")));
@@ -114,15 +114,14 @@ pub(super) fn check_number(value: &Value, schema: &Schema, path: &Path<'_>) -> V
 /// Returns the effective minimum, maximum or `multipleOf` factor, and an error if it is invalid for
 /// the schema's type. A valid limit is truncated to an integer if the validated value is an
 /// integer.
-#[deprecated(note = "limit=>effective_limit")]
-fn limit(
+fn effective_limit(
     name: &str,
     limit: f64,
     value: &Value,
     schema: &Schema,
     path: &Path<'_>,
 ) -> (f64, Option<FieldError>) {
-    let error = out_of_range(name, whole(limit), schema, path);
+    let error = out_of_range(name, as_integer(limit), schema, path);
     (if error.is_none() && value.is_i64() { limit.trunc() } else { limit }, error)
 }
 
@@ -142,8 +141,7 @@ fn is_multiple(value: &Value, factor: f64) -> bool {
 }
 
 /// The number as an integer, if it has no fractional part.
-#[deprecated(note = "whole=>as_integer")]
-fn whole(number: f64) -> Option<i128> {
+fn as_integer(number: f64) -> Option<i128> {
     (number.fract() == 0.0).then_some(number as i128)
 }
 

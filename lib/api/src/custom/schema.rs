@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use kontiki_cel::{Expression, compile_expression};
+use kontiki_cel::{Regexp, compile_regexp};
 use serde_json::{Map, Value, json};
 
 use super::formats;
@@ -40,8 +40,7 @@ pub struct Schema {
     /// `x-kubernetes-map-type`.
     pub map_type: String,
     /// Validation constraints.
-    #[deprecated(note = "checks=>constraints")]
-    pub checks: Checks,
+    pub constraints: Constraints,
     /// `x-kubernetes-validations`.
     pub rules: Vec<Rule>,
     /// Whether server-side apply accepts undeclared fields, because this node or an ancestor
@@ -62,8 +61,7 @@ pub enum Additional {
 
 /// The OpenAPI validation constraints of a schema node.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Checks=>Constraints")]
-pub struct Checks {
+pub struct Constraints {
     /// Such as `date-time`.
     pub format: String,
     pub maximum: Option<f64>,
@@ -78,8 +76,7 @@ pub struct Checks {
     /// The source of the regular expression.
     pub pattern: String,
     /// The compiled `pattern`; `None` if it is empty or malformed.
-    #[deprecated(note = "expression=>regex")]
-    pub expression: Option<Expression>,
+    pub regex: Option<Regexp>,
     pub max_items: Option<u64>,
     pub min_items: Option<u64>,
     pub max_properties: Option<u64>,
@@ -122,7 +119,7 @@ impl fmt::Display for Rule {
             "fieldPath": self.field_path,
             "optionalOldSelf": self.optional_old_self,
         });
-        formatter.write_str(&internal::quote("apiextensions.ValidationRule", &rule))
+        formatter.write_str(&internal::format_value("apiextensions.ValidationRule", &rule))
     }
 }
 
@@ -169,7 +166,7 @@ impl Schema {
             list_type: text(map, "x-kubernetes-list-type"),
             list_map_keys: strings(map, "x-kubernetes-list-map-keys"),
             map_type: text(map, "x-kubernetes-map-type"),
-            checks: Checks::parse(map),
+            constraints: Constraints::parse(map),
             rules: map
                 .get("x-kubernetes-validations")
                 .and_then(Value::as_array)
@@ -196,8 +193,7 @@ impl Schema {
     }
 
     /// Extends `path` by `name`, as a property or as a map key.
-    #[deprecated(note = "step=>child_path")]
-    pub(super) fn step<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
+    pub(super) fn child_path<'a>(&self, path: &'a Path<'a>, name: &'a str) -> Path<'a> {
         if self.properties.contains_key(name) {
             Path::Field(path, name)
         } else {
@@ -217,7 +213,7 @@ impl Schema {
     /// The enforced format; empty if the format is unknown for the type.
     #[must_use]
     pub fn format(&self) -> &str {
-        let format = self.checks.format.as_str();
+        let format = self.constraints.format.as_str();
         if !format.is_empty() && formats::is_known(&self.type_, format) { format } else { "" }
     }
 
@@ -227,7 +223,7 @@ impl Schema {
             Additional::Schema(schema) => Some(schema.as_ref()),
             Additional::Unset | Additional::Any(_) => None,
         };
-        let constraints = &self.checks;
+        let constraints = &self.constraints;
         let combined = constraints
             .all_of
             .iter()
@@ -238,7 +234,7 @@ impl Schema {
     }
 }
 
-impl Checks {
+impl Constraints {
     fn parse(map: &Map<String, Value>) -> Self {
         let number = |name: &str| map.get(name).and_then(Value::as_f64);
         let count = |name: &str| map.get(name).and_then(Value::as_u64);
@@ -260,7 +256,7 @@ impl Checks {
             multiple_of: number("multipleOf"),
             max_length: count("maxLength"),
             min_length: count("minLength"),
-            expression: if pattern.is_empty() { None } else { compile_expression(&pattern).ok() },
+            regex: if pattern.is_empty() { None } else { compile_regexp(&pattern).ok() },
             pattern,
             max_items: count("maxItems"),
             min_items: count("minItems"),

@@ -26,7 +26,7 @@ impl ObjectShape for Root<'_> {
 /// The nodes of the fields that every resource has implicitly.
 fn implicit_field(name: &str) -> Option<Node<'static>> {
     match name {
-        "metadata" => schema::find(OBJECT_META).map(Node::of),
+        "metadata" => schema::find(OBJECT_META).map(Node::for_type),
         "kind" | "apiVersion" => Some(Node { kind: Kind::Scalar(Scalar::String), atomic: false }),
         _ => None,
     }

@@ -12,19 +12,19 @@ use serde_json::Value;
 
 use super::{
     columns,
-    crd::{Definition, Version},
+    crd::{Crd, Version},
     decode::{self, Nulls},
     defaults, embedded, field_versions, lists, scale,
     schema::Schema,
     validate,
-    validation_result::within,
+    validation_result::prefix_path,
 };
 use crate::{
     decode::{Decoded, FieldValidation, cannot_handle_kind, strict_error},
     field::{ErrorType, FieldError},
-    managed::{FieldSet, Owned},
+    managed::{FieldSet, ObjectSchema},
     names,
-    object::{STANDARD_FINALIZERS, keep, meta},
+    object::{STANDARD_FINALIZERS, meta, restore_field},
     patch::{self, PatchType, Patched},
     status::Status,
     strategy::{Column, Strategy},
@@ -32,49 +32,40 @@ use crate::{
 
 /// One served version of a CRD.
 #[derive(Clone, Debug)]
-#[deprecated(note = "Served=>ServedVersion")]
-pub struct Served {
-    #[deprecated(note = "definition=>crd")]
-    pub definition: Arc<Definition>,
+pub struct ServedVersion {
+    pub crd: Arc<Crd>,
     index: usize,
 }
 
-impl Served {
+impl ServedVersion {
     /// Selects a version by its index in `spec.versions`; `None` if that is out of range.
     #[must_use]
-    pub fn new(crd: &Arc<Definition>, index: usize) -> Option<Self> {
+    pub fn new(crd: &Arc<Crd>, index: usize) -> Option<Self> {
         crd.versions.get(index)?;
-        Some(Self { definition: Arc::clone(crd), index })
+        Some(Self { crd: Arc::clone(crd), index })
     }
 
     #[must_use]
     pub fn version(&self) -> &Version {
         // `new` checked the index.
-        &self.definition.versions[self.index]
+        &self.crd.versions[self.index]
     }
 
     /// `GROUP/VERSION`.
     #[must_use]
     pub fn api_version(&self) -> String {
-        self.definition.api_version(&self.version().name)
+        self.crd.api_version(&self.version().name)
     }
 
     /// Decodes the body of a create or update.
     pub fn decode(&self, body: &[u8], validation: FieldValidation) -> Result<Decoded, Status> {
-        decode::decode(
-            body,
-            &self.api_version(),
-            &self.definition.names.kind,
-            self.version(),
-            validation,
-        )
+        decode::decode(body, &self.api_version(), &self.crd.names.kind, self.version(), validation)
     }
 
     /// The error for unknown or duplicate fields under `fieldValidation=Strict`.
     #[must_use]
-    #[deprecated(note = "refuse_strictly=>strict_decoding_error")]
-    pub fn refuse_strictly(&self, strict_errors: &[String]) -> Status {
-        let kind = &self.definition.names.kind;
+    pub fn strict_decoding_error(&self, strict_errors: &[String]) -> Status {
+        let kind = &self.crd.names.kind;
         cannot_handle_kind((kind, &self.version().name), kind, &strict_error(strict_errors))
     }
 
@@ -112,15 +103,13 @@ impl Served {
     }
 
     /// Invokes `call` with the schema in the form that field management uses.
-    #[deprecated(note = "owned=>with_object_schema")]
-    pub fn owned<R>(&self, call: impl FnOnce(&Owned<'_>) -> R) -> R {
+    pub fn with_object_schema<R>(&self, call: impl FnOnce(&ObjectSchema<'_>) -> R) -> R {
         field_versions::with_schema(self.version(), call)
     }
 
     /// The top-level fields other than `status`, which a status update ignores.
     #[must_use]
-    #[deprecated(note = "fields_beside_status=>non_status_fields")]
-    pub fn fields_beside_status(&self) -> FieldSet {
+    pub fn non_status_fields(&self) -> FieldSet {
         let declared =
             self.version().schema().into_iter().flat_map(|schema| schema.properties.keys());
         let others: Vec<[&str; 1]> = declared
@@ -129,7 +118,7 @@ impl Served {
             .filter(|name| *name != "status")
             .map(|name| [name])
             .collect();
-        FieldSet::of(&others.iter().map(<[&str; 1]>::as_slice).collect::<Vec<_>>())
+        FieldSet::from_paths(&others.iter().map(<[&str; 1]>::as_slice).collect::<Vec<_>>())
     }
 
     /// Prunes unknown fields and returns a warning for each.
@@ -249,7 +238,7 @@ fn validate_status(object: &Value, old: Option<&Value>, schema: &Schema) -> Vec<
     let Some(status) = object.get("status") else { return Vec::new() };
     let Some(schema) = schema.properties.get("status") else { return Vec::new() };
     let mut errors = validate::validate(status, old.and_then(|old| old.get("status")), schema);
-    errors.iter_mut().for_each(|error| error.field = within("status", &error.field));
+    errors.iter_mut().for_each(|error| error.field = prefix_path("status", &error.field));
     errors
 }
 
@@ -272,30 +261,30 @@ fn finalizer_warnings(name: &str) -> Vec<String> {
 /// The strategy of one resource in one version.
 #[derive(Debug)]
 pub struct CustomStrategy {
-    current: RwLock<Arc<Served>>,
+    current: RwLock<Arc<ServedVersion>>,
 }
 
 impl CustomStrategy {
     #[must_use]
-    pub fn new(served: Arc<Served>) -> Self {
+    pub fn new(served: Arc<ServedVersion>) -> Self {
         Self { current: RwLock::new(served) }
     }
 
     /// A snapshot of the current CRD version.
     #[must_use]
-    pub fn current(&self) -> Arc<Served> {
+    pub fn current(&self) -> Arc<ServedVersion> {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Replaces the CRD version after the CRD changes.
-    pub fn swap(&self, served: Arc<Served>) {
+    pub fn swap(&self, served: Arc<ServedVersion>) {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = served;
     }
 }
 
 impl dyn Strategy {
     /// The kind's current CRD configuration; `None` for built-in kinds.
-    pub fn custom(&self) -> Option<Arc<Served>> {
+    pub fn custom(&self) -> Option<Arc<ServedVersion>> {
         (self as &dyn std::any::Any).downcast_ref().map(CustomStrategy::current)
     }
 }
@@ -328,7 +317,7 @@ impl Strategy for CustomStrategy {
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         let current = self.current();
         if current.version().has_status {
-            keep(new, old, "status");
+            restore_field(new, old, "status");
             current.set_defaults(new);
         }
     }
@@ -376,7 +365,7 @@ mod tests {
     use serde_json::json;
 
     pub(super) fn served(version: Value) -> CustomStrategy {
-        let crd = Definition::parse(&json!({
+        let crd = Crd::parse(&json!({
             "spec": {
                 "group": "g",
                 "scope": "Namespaced",
@@ -384,7 +373,7 @@ mod tests {
                 "versions": [version],
             },
         }));
-        CustomStrategy::new(Arc::new(Served::new(&Arc::new(crd), 0).unwrap()))
+        CustomStrategy::new(Arc::new(ServedVersion::new(&Arc::new(crd), 0).unwrap()))
     }
 
     #[test]

@@ -8,7 +8,7 @@
 
 use serde_json::Value;
 
-use super::schema::{Additional, Checks, Schema};
+use super::schema::{Additional, Constraints, Schema};
 use crate::{field::FieldError, object::Pointer};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -23,7 +23,7 @@ enum Level {
 pub fn validate(path: &str, schema: &Schema) -> Vec<FieldError> {
     let mut errors = Vec::new();
     check_invariants(schema, Level::Root, path, &mut errors);
-    check_completeness(&schema.checks, schema, path, path, &mut errors);
+    check_completeness(&schema.constraints, schema, path, path, &mut errors);
     errors.sort_by_key(ToString::to_string);
     errors
 }
@@ -52,9 +52,18 @@ fn check_invariants(schema: &Schema, level: Level, path: &str, errors: &mut Vec<
         check_invariants(values, Level::Field, &format!("{path}.additionalProperties"), errors);
     }
     check_extensions(schema, path, errors);
-    let first_all_of =
-        schema.checks.all_of.first().is_some_and(|first| is_int_or_string(&first.checks.any_of));
-    values(&schema.checks, is_int_or_string(&schema.checks.any_of), first_all_of, path, errors);
+    let first_all_of = schema
+        .constraints
+        .all_of
+        .first()
+        .is_some_and(|first| is_int_or_string(&first.constraints.any_of));
+    check_constraints(
+        &schema.constraints,
+        is_int_or_string(&schema.constraints.any_of),
+        first_all_of,
+        path,
+        errors,
+    );
     check_type(schema, level, path, errors);
     let has_metadata = level == Level::Root || schema.embedded_resource;
     for name in ["kind", "apiVersion"] {
@@ -152,7 +161,7 @@ fn check_metadata(
         && metadata.description.is_empty()
         && metadata.title.is_empty()
         && metadata.rules.is_empty()
-        && metadata.checks.is_empty();
+        && metadata.constraints.is_empty();
     if level == Level::Root && !(only_names && bare) {
         let detail = "must not specify anything other than name and generateName, but metadata is \
                       implicitly specified";
@@ -163,12 +172,12 @@ fn check_metadata(
 /// Whether this is the int-or-string `anyOf`, the only one that may specify types.
 fn is_int_or_string(any_of: &[Schema]) -> bool {
     let bare = |schema: &Schema, type_: &str| {
-        schema.type_ == type_ && schema.checks.is_empty() && schema.properties.is_empty()
+        schema.type_ == type_ && schema.constraints.is_empty() && schema.properties.is_empty()
     };
     matches!(any_of, [first, second] if bare(first, "integer") && bare(second, "string"))
 }
 
-impl Checks {
+impl Constraints {
     /// Whether there are no constraints.
     fn is_empty(&self) -> bool {
         let numbers = [self.maximum, self.minimum, self.multiple_of];
@@ -193,9 +202,8 @@ impl Checks {
     }
 }
 
-#[deprecated(note = "values=>check_constraints")]
-fn values(
-    constraints: &Checks,
+fn check_constraints(
+    constraints: &Constraints,
     skip_any_of: bool,
     skip_first_all_of: bool,
     path: &str,
@@ -221,7 +229,7 @@ fn values(
         check_nested(schema, false, &format!("{path}.not"), errors);
     }
     if !constraints.pattern.is_empty()
-        && let Err(error) = kontiki_cel::compile_expression(&constraints.pattern)
+        && let Err(error) = kontiki_cel::compile_regexp(&constraints.pattern)
     {
         let detail = format!("must be a valid regular expression, but isn't: {error}");
         errors.push(FieldError::invalid(
@@ -235,7 +243,7 @@ fn values(
 /// A schema inside `allOf`, `anyOf`, `oneOf` or `not` may only add constraints, not declare
 /// structure.
 fn check_nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec<FieldError>) {
-    values(&schema.checks, skip_any_of, false, path, errors);
+    check_constraints(&schema.constraints, skip_any_of, false, path, errors);
     if let Some(items) = &schema.items {
         check_nested(items, false, &format!("{path}.items"), errors);
     }
@@ -297,7 +305,7 @@ fn check_nested(schema: &Schema, skip_any_of: bool, path: &str, errors: &mut Vec
 /// Checks that each field constrained inside `allOf`, `anyOf`, `oneOf` or `not` is also declared
 /// outside. This is enforced only for those keywords at the root.
 fn check_completeness(
-    constraints: &Checks,
+    constraints: &Constraints,
     structure: &Schema,
     nested_path: &str,
     structure_path: &str,
@@ -343,7 +351,7 @@ fn check_nested_completeness(
         ));
         return;
     };
-    check_completeness(&schema.checks, structure, nested_path, structure_path, errors);
+    check_completeness(&schema.constraints, structure, nested_path, structure_path, errors);
     if let Some(items) = &schema.items {
         check_nested_completeness(
             items,

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     lists::{OldItems, is_unchanged},
     scalars::{check_enum, check_format, check_number, check_string},
-    schema::{Additional, Checks, Schema},
+    schema::{Additional, Constraints, Schema},
     validation_result::{ERRORS_MAX, ValidationResult, error, pathless_error},
 };
 use crate::{
@@ -21,8 +21,7 @@ const SAFE_INTEGER_MAX: f64 = 9_007_199_254_740_991.0;
 
 /// The JSON Schema type name of a value.
 #[must_use]
-#[deprecated(note = "type_of=>json_type")]
-pub fn type_of(value: &Value) -> &'static str {
+pub fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "boolean",
@@ -60,7 +59,7 @@ fn check_constraints(
     path: &Path<'_>,
 ) -> ValidationResult {
     let mut result = ValidationResult::default();
-    let constraints = &schema.checks;
+    let constraints = &schema.constraints;
     let enum_result = || ValidationResult::from_errors(check_enum(value, constraints, path));
     let type_ = || {
         let error = check_type(value, schema, path);
@@ -76,34 +75,38 @@ fn check_constraints(
     }
     let format = schema.format();
     if schema.int_or_string || !schema.type_.is_empty() || !format.is_empty() {
-        result.checked(type_());
+        result.merge_applicable(type_());
     }
-    result.checked(check_combinations(value, old, constraints, path));
+    result.merge_applicable(check_combinations(value, old, constraints, path));
     match value {
         Value::String(text) => {
-            result.checked(ValidationResult::from_errors(check_string(text, constraints, path)));
+            result.merge_applicable(ValidationResult::from_errors(check_string(
+                text,
+                constraints,
+                path,
+            )));
             if !format.is_empty() {
-                result.checked(ValidationResult::from_errors(check_format(
+                result.merge_applicable(ValidationResult::from_errors(check_format(
                     text,
                     constraints,
                     path,
                 )));
             }
         }
-        Value::Number(_) => result.checked(check_number(value, schema, path)),
-        Value::Array(items) => result.checked(check_array(items, old, schema, path)),
+        Value::Number(_) => result.merge_applicable(check_number(value, schema, path)),
+        Value::Array(items) => result.merge_applicable(check_array(items, old, schema, path)),
         _ => {}
     }
-    result.checked(enum_result());
+    result.merge_applicable(enum_result());
     if let Value::Object(map) = value {
-        result.checked(check_object(map, old, schema, path));
+        result.merge_applicable(check_object(map, old, schema, path));
     }
     result.match_count += 1;
     result
 }
 
 fn check_type(value: &Value, schema: &Schema, path: &Path<'_>) -> Option<FieldError> {
-    let found = type_of(value);
+    let found = json_type(value);
     let format = schema.format();
     let is_valid = match (schema.type_.as_str(), found) {
         (_, "null") => schema.nullable || schema.type_.is_empty() && !schema.int_or_string,
@@ -142,7 +145,7 @@ fn check_array(
     path: &Path<'_>,
 ) -> ValidationResult {
     let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
-    let constraints = &schema.checks;
+    let constraints = &schema.constraints;
     let count = items.len() as u64;
     if let Some(inner) = &schema.items {
         let old_items = old
@@ -178,7 +181,7 @@ fn check_object(
     path: &Path<'_>,
 ) -> ValidationResult {
     let mut result = ValidationResult::default();
-    let constraints = &schema.checks;
+    let constraints = &schema.constraints;
     let count = map.len() as u64;
     if let Some(min) = constraints.min_properties.filter(|min| count < *min) {
         let detail = format!("{path} in body should have at least {min} properties");
@@ -206,8 +209,7 @@ fn check_object(
 }
 
 /// The failed alternative with the highest match count.
-#[deprecated(note = "best=>best_failure")]
-fn best(failures: Vec<ValidationResult>) -> ValidationResult {
+fn best_failure(failures: Vec<ValidationResult>) -> ValidationResult {
     let pick_better = |best: ValidationResult, next: ValidationResult| {
         if next.match_count > best.match_count { next } else { best }
     };
@@ -217,7 +219,7 @@ fn best(failures: Vec<ValidationResult>) -> ValidationResult {
 fn check_combinations(
     value: &Value,
     old: Option<&Value>,
-    constraints: &Checks,
+    constraints: &Constraints,
     path: &Path<'_>,
 ) -> ValidationResult {
     let mut result = ValidationResult { match_count: 1, ..ValidationResult::default() };
@@ -243,7 +245,7 @@ fn check_combinations(
             result
                 .add(pathless_error(format!("{path:?} must validate at least one schema (anyOf)")));
         }
-        result.merge(passed.unwrap_or_else(|| best(failures)));
+        result.merge(passed.unwrap_or_else(|| best_failure(failures)));
     }
     if !constraints.one_of.is_empty() {
         let (passed, failures) = partition(&constraints.one_of);
@@ -258,7 +260,7 @@ fn check_combinations(
             )));
         }
         if passed.len() <= 1 {
-            result.merge(passed.into_iter().next().unwrap_or_else(|| best(failures)));
+            result.merge(passed.into_iter().next().unwrap_or_else(|| best_failure(failures)));
         }
     }
     if !constraints.all_of.is_empty() {

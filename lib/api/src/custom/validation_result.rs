@@ -16,8 +16,7 @@ pub(super) fn error_path(path: &Path<'_>) -> String {
 }
 
 /// Prefixes the field path of a separately validated value with the value's own `path`.
-#[deprecated(note = "within=>prefix_path")]
-pub(super) fn within(path: &str, field: &str) -> String {
+pub(super) fn prefix_path(path: &str, field: &str) -> String {
     match field {
         "" | "<nil>" => path.to_owned(),
         field if field.starts_with('[') => format!("{path}{field}"),
@@ -69,8 +68,7 @@ impl ValidationResult {
     }
 
     /// Merges the result of a validator that applies to the value, and counts it as a match.
-    #[deprecated(note = "checked=>merge_applicable")]
-    pub(super) fn checked(&mut self, other: Self) {
+    pub(super) fn merge_applicable(&mut self, other: Self) {
         self.merge(other);
         self.match_count += 1;
     }

@@ -5,8 +5,7 @@ use std::cmp::Reverse;
 
 /// The sort key of a version. Preferred versions sort first.
 #[must_use]
-#[deprecated(note = "rank=>version_sort_key")]
-pub fn rank(version: &str) -> (u8, Reverse<u64>, Reverse<u64>, String) {
+pub fn version_sort_key(version: &str) -> (u8, Reverse<u64>, Reverse<u64>, String) {
     let digits = |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let other = || (3, Reverse(0), Reverse(0), version.to_owned());
     let Some(rest) = version.strip_prefix('v') else { return other() };
@@ -44,7 +43,7 @@ mod tests {
         ];
         let mut versions = sorted;
         versions.sort_unstable();
-        versions.sort_by_key(|version| rank(version));
+        versions.sort_by_key(|version| version_sort_key(version));
         assert_eq!(versions, sorted);
     }
 }

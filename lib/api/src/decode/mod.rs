@@ -24,7 +24,7 @@ pub use error::{DecodeError, TimeError};
 pub use mismatch::not_an_object;
 pub(crate) use mismatch::{go_json_type, not_an_object_error};
 pub(crate) use scalar::is_zero;
-pub use scalar::{read_base64, read_time};
+pub use scalar::{decode_base64, normalize_time};
 pub use syntax::go_syntax_error;
 pub use walk::Dialect;
 use walk::Problems;
@@ -61,8 +61,7 @@ impl FieldValidation {
 
 /// The object type that an endpoint accepts.
 #[derive(Clone, Copy, Debug)]
-#[deprecated(note = "Expected=>ExpectedType")]
-pub struct Expected<'a> {
+pub struct ExpectedType<'a> {
     /// Empty for the core group.
     pub group: &'a str,
     pub version: &'a str,
@@ -73,7 +72,7 @@ pub struct Expected<'a> {
     pub(crate) is_registered: fn(&str, &str) -> bool,
 }
 
-impl Expected<'_> {
+impl ExpectedType<'_> {
     fn api_version(&self) -> String {
         if self.group.is_empty() {
             self.version.to_owned()
@@ -99,21 +98,21 @@ pub struct Decoded {
 /// an unknown or duplicate field.
 pub fn decode(
     body: &[u8],
-    expected: Expected<'_>,
+    expected: ExpectedType<'_>,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     match walk_text(body, expected.type_) {
         Ok(walked) => into_decoded(walked, expected, validation),
         // Go decodes `null`, which an empty YAML document converts to, as an object without fields.
         Err(_) if body.trim_ascii() == b"null" => decode_object(Map::new(), expected, validation),
-        Err(error) => Err(unparsable(expected.kind, body, &error.to_string())),
+        Err(error) => Err(unparsable_body_error(expected.kind, body, &error.to_string())),
     }
 }
 
 /// Decodes a body that was already parsed from another encoding.
 pub fn decode_object(
     object: Map<String, Value>,
-    expected: Expected<'_>,
+    expected: ExpectedType<'_>,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     into_decoded(walk_value(object.into(), expected.type_, Dialect::Json), expected, validation)
@@ -121,7 +120,7 @@ pub fn decode_object(
 
 fn into_decoded(
     (mut object, problems): (Value, Problems),
-    expected: Expected<'_>,
+    expected: ExpectedType<'_>,
     validation: FieldValidation,
 ) -> Result<Decoded, Status> {
     check_kind(&mut object, expected)?;
@@ -130,18 +129,24 @@ fn into_decoded(
     }
     let warnings = match validation {
         FieldValidation::Ignore => Vec::new(),
-        FieldValidation::Warn => problems.strict,
-        FieldValidation::Strict if problems.strict.is_empty() => Vec::new(),
+        FieldValidation::Warn => problems.strict_errors,
+        FieldValidation::Strict if problems.strict_errors.is_empty() => Vec::new(),
         FieldValidation::Strict => {
-            return Err(cannot_be_handled(&object, expected, &strict_error(&problems.strict)));
+            return Err(cannot_be_handled(
+                &object,
+                expected,
+                &strict_error(&problems.strict_errors),
+            ));
         }
     };
     Ok(Decoded { object, warnings })
 }
 
 /// The error for unknown or duplicate fields in strict mode.
-#[deprecated(note = "refuse_strictly=>strict_decoding_error")]
-pub(crate) fn refuse_strictly(expected: Expected<'_>, strict_errors: &[String]) -> Status {
+pub(crate) fn strict_decoding_error(
+    expected: ExpectedType<'_>,
+    strict_errors: &[String],
+) -> Status {
     cannot_be_handled(&Value::Null, expected, &strict_error(strict_errors))
 }
 
@@ -182,7 +187,7 @@ pub fn strict_error(strict_errors: &[String]) -> String {
     format!("strict decoding error: {}", strict_errors.join(", "))
 }
 
-fn cannot_be_handled(object: &Value, expected: Expected<'_>, error: &str) -> Status {
+fn cannot_be_handled(object: &Value, expected: ExpectedType<'_>, error: &str) -> Status {
     let kind = object["kind"].as_str().unwrap_or(expected.kind);
     let version = object["apiVersion"].as_str().unwrap_or(expected.version);
     cannot_handle_kind((kind, version), expected.kind, error)
@@ -202,15 +207,17 @@ pub(crate) fn cannot_handle_kind(
 
 /// Rejects a body that is not a JSON object; `expected` is the endpoint's kind.
 #[must_use]
-#[deprecated(note = "unparsable=>unparsable_body_error")]
-pub fn unparsable(expected: &str, body: &[u8], error: &str) -> Status {
-    unrecognized(expected, body, &format!("couldn't get version/kind; json parse error: {error}"))
+pub fn unparsable_body_error(expected: &str, body: &[u8], error: &str) -> Status {
+    unrecognized_body_error(
+        expected,
+        body,
+        &format!("couldn't get version/kind; json parse error: {error}"),
+    )
 }
 
 /// Rejects a body whose kind cannot be determined; `expected` is the endpoint's kind.
 #[must_use]
-#[deprecated(note = "unrecognized=>unrecognized_body_error")]
-pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
+pub fn unrecognized_body_error(expected: &str, body: &[u8], error: &str) -> Status {
     let summary = summarize(body);
     Status::bad_request(format!(
         "the object provided is unrecognized (must be of type {expected}): {error} ({summary})"
@@ -218,7 +225,7 @@ pub fn unrecognized(expected: &str, body: &[u8], error: &str) -> Status {
 }
 
 /// Fills in a missing `kind` or `apiVersion`, and rejects values that do not match the endpoint.
-fn check_kind(object: &mut Value, expected: Expected<'_>) -> Result<(), Status> {
+fn check_kind(object: &mut Value, expected: ExpectedType<'_>) -> Result<(), Status> {
     let expected_version = expected.api_version();
     for (field, value) in [("kind", expected.kind), ("apiVersion", expected_version.as_str())] {
         if object[field].as_str().unwrap_or_default().is_empty() {

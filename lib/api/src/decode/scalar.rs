@@ -50,10 +50,10 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
         (Scalar::Quantity, _) => quantity("?"),
         (Scalar::Bytes, Value::String(text)) => match BASE64_STANDARD.decode(text) {
             Ok(_) => Ok(value),
-            Err(_) => bytes(text),
+            Err(_) => canonical_base64(text),
         },
         (Scalar::Time | Scalar::MicroTime, Value::String(text)) => {
-            read_time(text, scalar == Scalar::MicroTime)
+            normalize_time(text, scalar == Scalar::MicroTime)
                 .map(Value::String)
                 .map_err(|error| ScalarError::Malformed(error.to_string()))
         }
@@ -66,7 +66,7 @@ pub(super) fn convert(scalar: Scalar, value: Value) -> Result<Value, ScalarError
 }
 
 pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
-    match crate::quantity::canonical(text) {
+    match crate::quantity::to_canonical_string(text) {
         Ok(text) => Ok(text.into()),
         Err(error) => Err(ScalarError::Malformed(error.to_string())),
     }
@@ -74,8 +74,7 @@ pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
 
 /// Decodes base64 as Go does, allowing line breaks and non-zero trailing bits.
 #[must_use]
-#[deprecated(note = "read_base64=>decode_base64")]
-pub fn read_base64(text: &str) -> Option<Vec<u8>> {
+pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let lenient = GeneralPurpose::new(
         &STANDARD,
         GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
@@ -83,9 +82,8 @@ pub fn read_base64(text: &str) -> Option<Vec<u8>> {
     lenient.decode(text.replace(['\r', '\n'], "")).ok()
 }
 
-#[deprecated(note = "bytes=>canonical_base64")]
-fn bytes(text: &str) -> Result<Value, ScalarError> {
-    match read_base64(text) {
+fn canonical_base64(text: &str) -> Result<Value, ScalarError> {
+    match decode_base64(text) {
         Some(bytes) => Ok(BASE64_STANDARD.encode(bytes).into()),
         None => Err(ScalarError::Malformed(format!(
             "illegal base64 data at input byte {}",
@@ -127,8 +125,7 @@ fn illegal_byte_offset(text: &[u8]) -> usize {
 ///
 /// # Errors
 /// The time is invalid. The message matches Go's.
-#[deprecated(note = "read_time=>normalize_time")]
-pub fn read_time(text: &str, micro: bool) -> Result<String, TimeError> {
+pub fn normalize_time(text: &str, micro: bool) -> Result<String, TimeError> {
     let layout =
         if micro { "2006-01-02T15:04:05.000000Z07:00" } else { "2006-01-02T15:04:05Z07:00" };
     let mismatch = |rest: &str, element| TimeError::LayoutMismatch {
@@ -179,7 +176,8 @@ pub(super) fn zero_value(shape: &Shape) -> Value {
         Shape::Scalar(Scalar::Time | Scalar::MicroTime) | Shape::Any => Value::Null,
         Shape::Map(_) => Value::Object(Map::new()),
         Shape::Object(name) => {
-            let fields = schema::find(name).into_iter().flat_map(schema::Type::always);
+            let fields =
+                schema::find(name).into_iter().flat_map(schema::Type::always_serialized_fields);
             Value::Object(
                 fields.map(|field| (field.name.to_owned(), zero_value(&field.shape))).collect(),
             )

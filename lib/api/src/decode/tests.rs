@@ -4,9 +4,11 @@ use super::*;
 use crate::registry;
 use serde_json::json;
 
-fn expected(kind: &str) -> Expected<'static> {
-    Expected::of(registry::all().iter().find(|resource| resource.key.kind == kind).unwrap())
-        .unwrap()
+fn expected(kind: &str) -> ExpectedType<'static> {
+    ExpectedType::for_resource(
+        registry::all().iter().find(|resource| resource.key.kind == kind).unwrap(),
+    )
+    .unwrap()
 }
 
 fn error_message(kind: &str, body: &str) -> String {
@@ -290,14 +292,14 @@ fn normalization_is_idempotent() {
     );
     let (renormalized, problems) = walk_value(pod.clone(), type_, Dialect::Json);
     assert_eq!(renormalized, pod);
-    assert!(problems.strict.is_empty() && problems.error.is_none());
+    assert!(problems.strict_errors.is_empty() && problems.error.is_none());
     let (_, problems) = walk_value(
         json!({"spec": {"x": 1, "b": 2, "nodeName": 5}, "a": 1}),
         type_,
         Dialect::Converter,
     );
     assert_eq!(
-        problems.strict,
+        problems.strict_errors,
         ["unknown field \"a\"", "unknown field \"spec.b\"", "unknown field \"spec.x\""]
     );
     assert_eq!(problems.error.unwrap(), "cannot convert int64 to string");

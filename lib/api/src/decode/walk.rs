@@ -40,8 +40,7 @@ pub enum Dialect {
 #[derive(Debug, Default)]
 pub(crate) struct Problems {
     /// One message for each unknown or duplicate field.
-    #[deprecated(note = "strict=>strict_errors")]
-    pub strict: Vec<String>,
+    pub strict_errors: Vec<String>,
     /// The first type error.
     pub error: Option<String>,
 }
@@ -73,7 +72,7 @@ pub(crate) fn walk_text(
         path: Path::ROOT,
         shape: &Shape::Any,
         root: Some(type_),
-        objects: None,
+        union_type: None,
     }
     .deserialize(&mut parser)
     .and_then(|value| parser.end().map(|()| value))
@@ -117,14 +116,14 @@ fn walk_all_fields(value: Value, type_: &'static Type, dialect: Dialect) -> (Val
         path: Path::ROOT,
         shape: &Shape::Any,
         root: Some(type_),
-        objects: None,
+        union_type: None,
     }
     .deserialize(value);
     let mut problems = context.problems;
     match walked {
         Ok(Some(value)) => {
             if dialect == Dialect::Converter {
-                problems.strict.sort();
+                problems.strict_errors.sort();
             }
             (value, problems)
         }
@@ -184,28 +183,27 @@ impl Context {
         }
     }
 
-    #[deprecated(note = "strict=>record_strict_error")]
-    fn strict(&mut self, problem: &str, path: &Path<'_>) {
+    fn record_strict_error(&mut self, problem: &str, path: &Path<'_>) {
         if self.is_lenient {
             return;
         }
         let text = format!("{problem} field \"{path}\"");
-        if self.problems.strict.len() < STRICT_ERRORS_MAX && !self.problems.strict.contains(&text) {
-            self.problems.strict.push(text);
+        if self.problems.strict_errors.len() < STRICT_ERRORS_MAX
+            && !self.problems.strict_errors.contains(&text)
+        {
+            self.problems.strict_errors.push(text);
         }
     }
 
-    #[deprecated(note = "error=>record_error")]
-    fn error(&mut self, text: impl FnOnce(&Self) -> String) {
+    fn record_error(&mut self, text: impl FnOnce(&Self) -> String) {
         if self.problems.error.is_none() {
             self.problems.error = Some(text(self));
         }
     }
 
     /// Records a type error for the value `actual`, which should have the given shape.
-    #[deprecated(note = "mismatch=>record_mismatch")]
-    fn mismatch(&mut self, actual: &Value, shape: &Shape) {
-        self.error(|context| match context.dialect {
+    fn record_mismatch(&mut self, actual: &Value, shape: &Shape) {
+        self.record_error(|context| match context.dialect {
             Dialect::Json => format!(
                 "json: cannot unmarshal {} into Go struct field {}.{} of type {}",
                 go_json_type_with_number(actual, shape),
@@ -225,8 +223,7 @@ struct Walk<'c> {
     /// The object's type; set only at the root.
     root: Option<&'static Type>,
     /// The type for decoding JSON objects in a union field, whose shape is `Any`.
-    #[deprecated(note = "objects=>union_type")]
-    objects: Option<&'static Type>,
+    union_type: Option<&'static Type>,
 }
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
@@ -246,17 +243,17 @@ impl Walk<'_> {
         let Shape::Scalar(scalar) = self.shape else {
             let is_schema_or_bool =
                 |field: &&str| matches!(*field, "additionalProperties" | "additionalItems");
-            if self.objects.is_some()
+            if self.union_type.is_some()
                 && !value.is_boolean()
                 && self.context.fields.last().is_some_and(is_schema_or_bool)
             {
-                self.context.error(|_| "boolean or JSON schema expected".to_owned());
+                self.context.record_error(|_| "boolean or JSON schema expected".to_owned());
                 return None;
             }
             if *self.shape == Shape::Any {
                 return Some(value);
             }
-            self.context.mismatch(&value, self.shape);
+            self.context.record_mismatch(&value, self.shape);
             return None;
         };
         match convert(*scalar, value) {
@@ -269,7 +266,7 @@ impl Walk<'_> {
                         Some((number as i32).into())
                     }
                     _ => {
-                        self.context.mismatch(&value, self.shape);
+                        self.context.record_mismatch(&value, self.shape);
                         None
                     }
                 }
@@ -277,7 +274,7 @@ impl Walk<'_> {
             Err(ScalarError::Malformed(text)) => {
                 let is_wrapped =
                     self.context.dialect == Dialect::Converter && *scalar == Scalar::Bytes;
-                self.context.error(|_| {
+                self.context.record_error(|_| {
                     if is_wrapped { format!("error decoding from json: {text}") } else { text }
                 });
                 None
@@ -295,7 +292,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
 
     fn visit_unit<E>(self) -> Result<Self::Value, E> {
         let is_schemaless =
-            *self.shape == Shape::Any && self.root.is_none() && self.objects.is_none();
+            *self.shape == Shape::Any && self.root.is_none() && self.union_type.is_none();
         Ok((is_schemaless && !self.context.fields.is_empty()).then_some(Value::Null))
     }
 
@@ -329,7 +326,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
             Shape::Any => &Shape::Any,
             other => {
                 while sequence.next_element::<IgnoredAny>()?.is_some() {}
-                self.context.mismatch(&Value::Array(Vec::new()), other);
+                self.context.record_mismatch(&Value::Array(Vec::new()), other);
                 return Ok(None);
             }
         };
@@ -341,7 +338,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
                 path,
                 shape: item,
                 root: None,
-                objects: self.objects,
+                union_type: self.union_type,
             };
             match sequence.next_element_seed(walk)? {
                 Some(value) => items.push(value.unwrap_or_else(|| zero_value(item))),
@@ -354,13 +351,13 @@ impl<'de> Visitor<'de> for Walk<'_> {
         let type_ = match (self.root, self.shape) {
             (Some(type_), _) => Some(type_),
             (None, Shape::Object(name)) => schema::find(name),
-            (None, Shape::Any) => self.objects,
+            (None, Shape::Any) => self.union_type,
             (None, Shape::Map(_)) => None,
             (None, other) => {
                 while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {}
                 let object = Value::Object(Map::new());
                 // Quantities and times have their own error messages for an object.
-                let _ = Walk { shape: other, root: None, objects: None, ..self }.scalar(object);
+                let _ = Walk { shape: other, root: None, union_type: None, ..self }.scalar(object);
                 return Ok(None);
             }
         };
@@ -369,7 +366,7 @@ impl<'de> Visitor<'de> for Walk<'_> {
             None => {
                 let item =
                     if let Shape::Map(item) = self.shape { item.as_ref() } else { &Shape::Any };
-                walk_map(self.context, &self.path, item, self.objects, &mut map)
+                walk_map(self.context, &self.path, item, self.union_type, &mut map)
             }
         }
     }
@@ -385,15 +382,10 @@ fn walk_map<'de, A: MapAccess<'de>>(
     let mut members = Map::new();
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
-        let value = map.next_value_seed(Walk {
-            context,
-            path,
-            shape: item,
-            root: None,
-            objects: union_type,
-        })?;
+        let value =
+            map.next_value_seed(Walk { context, path, shape: item, root: None, union_type })?;
         if members.contains_key(&name) {
-            context.strict("duplicate", &path);
+            context.record_strict_error("duplicate", &path);
         }
         members.insert(name, value.unwrap_or_else(|| zero_value(item)));
     }
@@ -412,20 +404,20 @@ fn walk_struct<'de, A: MapAccess<'de>>(
     let mut seen_fields = 0_u128;
     while let Some(name) = map.next_key::<String>()? {
         let path = Path::Field(outer, &name);
-        let Some(index) = type_.place(&name) else {
+        let Some(index) = type_.field_index(&name) else {
             map.next_value::<IgnoredAny>()?;
-            context.strict("unknown", &path);
+            context.record_strict_error("unknown", &path);
             continue;
         };
         let field = &type_.fields[index];
         if seen_fields & (1 << index) != 0 {
-            context.strict("duplicate", &path);
+            context.record_strict_error("duplicate", &path);
         }
         seen_fields |= 1 << index;
         let depth = context.fields.len();
         context.fields.extend(embedded_struct(context.type_name, field.name));
         context.fields.push(field.name);
-        let union_type = field.objects();
+        let union_type = field.union_schema_type();
         let is_lenient = context.is_lenient;
         context.is_lenient |= union_type.is_some();
         let value = map.next_value_seed(Walk {
@@ -433,12 +425,12 @@ fn walk_struct<'de, A: MapAccess<'de>>(
             path,
             shape: &field.shape,
             root: None,
-            objects: union_type,
+            union_type,
         });
         context.is_lenient = is_lenient;
         context.fields.truncate(depth);
-        dropped |= field.closed;
-        match value?.filter(|value| !field.closed && is_kept(field, value)) {
+        dropped |= field.is_gated_off;
+        match value?.filter(|value| !field.is_gated_off && is_kept(field, value)) {
             Some(value) => {
                 members.insert(name, value);
             }
@@ -453,7 +445,7 @@ fn walk_struct<'de, A: MapAccess<'de>>(
     if dropped && members.is_empty() {
         return Ok(None);
     }
-    for field in type_.always() {
+    for field in type_.always_serialized_fields() {
         if !members.contains_key(field.name) {
             members.insert(field.name.to_owned(), zero_value(&field.shape));
         }
@@ -467,14 +459,14 @@ fn is_kept(field: &Field, value: &Value) -> bool {
         (_, Value::Null) => false,
         // These are Go structs, which `omitempty` never omits.
         (Shape::Scalar(Scalar::IntOrString | Scalar::Quantity), _) => true,
-        (Shape::Scalar(_), value) => field.pointer || field.always || !is_zero(value),
+        (Shape::Scalar(_), value) => field.is_pointer || field.always_serialized || !is_zero(value),
         // An empty list is significant here: it clears all field ownership.
         (Shape::List(_), Value::Array(_)) if field.name == "managedFields" => true,
         (Shape::List(_), Value::Array(items)) => {
-            field.required || field.pointer || field.null || !items.is_empty()
+            field.required || field.is_pointer || field.serializes_null || !items.is_empty()
         }
         (Shape::Map(_), Value::Object(members)) => {
-            field.required || field.null || !members.is_empty()
+            field.required || field.serializes_null || !members.is_empty()
         }
         _ => true,
     }

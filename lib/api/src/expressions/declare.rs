@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kontiki_cel::{Type, TypeTable, Types, escape};
+use kontiki_cel::{Type, TypeProvider, TypeTable, escape};
 
 use crate::{
     custom::declare::declare,
@@ -14,8 +14,7 @@ const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// Returns the CEL type of a resource's objects and adds the nested types to `table`. `None` if
 /// there is no usable schema.
-#[deprecated(note = "of=>resource_type")]
-pub fn of(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
+pub fn resource_type(resource: &Resource, table: &mut TypeTable) -> Option<Type> {
     let Some(served) = resource.strategy.custom() else {
         return resource.type_().map(|type_| built_in_type(type_, table));
     };

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::declare;
 use crate::{
-    cel::{Returns, Scope},
+    cel::{ResultType, Scope},
     object::{items, text},
     registry::Resource,
 };
@@ -71,21 +71,24 @@ fn kinds(policy: &Value, served: &[&'static Resource]) -> Vec<&'static Resource>
 fn scope(policy: &Value, resource: &Resource, served: &[&'static Resource]) -> Option<Scope> {
     let mut types = TypeTable::default();
     let mut scope = Scope::new();
-    scope.object = declare::of(resource, &mut types)?;
+    scope.object = declare::resource_type(resource, &mut types)?;
     let kind = &policy["spec"]["paramKind"];
     if kind.is_object() {
         let is_match = |candidate: &&&'static Resource| {
             candidate.key.api_version() == text(kind, "/apiVersion")
                 && candidate.key.kind == text(kind, "/kind")
         };
-        let params =
-            served.iter().find(is_match).and_then(|resource| declare::of(resource, &mut types));
+        let params = served
+            .iter()
+            .find(is_match)
+            .and_then(|resource| declare::resource_type(resource, &mut types));
         scope.params = Some(params.unwrap_or(Type::Dyn));
     }
     scope.types = types;
     for variable in items(policy, "/spec/variables") {
         // A variable that fails to compile is declared as `dyn`.
-        let type_ = scope.check(text(variable, "/expression"), Returns::Any).unwrap_or(Type::Dyn);
+        let type_ =
+            scope.check(text(variable, "/expression"), ResultType::Any).unwrap_or(Type::Dyn);
         scope.declare(text(variable, "/name"), type_);
     }
     Some(scope)
@@ -105,7 +108,7 @@ fn warnings(policy: &Value, served: &[&'static Resource]) -> Vec<Value> {
                 continue;
             }
             let found = scopes.iter().filter_map(|(resource, scope)| {
-                let error = scope.check(source, Returns::Any).err()?;
+                let error = scope.check(source, ResultType::Any).err()?;
                 let version = resource.key.api_version();
                 let kind = resource.key.kind;
                 Some(format!("{version}, Kind={kind}: {error}\n"))

@@ -106,7 +106,7 @@ impl Internal {
     /// Serializes as Go's JSON encoder does: indented if `depth` is set, otherwise compact.
     fn write(&self, depth: Option<usize>, text: &mut String) {
         let (open, close) = match self {
-            Self::Scalar(value) => return text.push_str(&escape(value)),
+            Self::Scalar(value) => return text.push_str(&to_escaped_json(value)),
             Self::List(_) => ('[', ']'),
             Self::Struct(_) => ('{', '}'),
         };
@@ -132,7 +132,7 @@ impl Internal {
             }),
             Self::Struct(members) => members.iter().for_each(|(name, member)| {
                 separate(text);
-                text.push_str(&escape(&name.as_str().into()));
+                text.push_str(&to_escaped_json(&name.as_str().into()));
                 text.push_str(if depth.is_some() { ": " } else { ":" });
                 member.write(inner_depth, text);
             }),
@@ -200,16 +200,14 @@ fn with_security_context(spec: &Value) -> Value {
 
 /// Serializes to JSON with Go's HTML escaping.
 #[must_use]
-#[deprecated(note = "escape=>to_escaped_json")]
-pub fn escape(value: &Value) -> String {
+pub fn to_escaped_json(value: &Value) -> String {
     value.to_string().replace('<', "\\u003c").replace('>', "\\u003e").replace('&', "\\u0026")
 }
 
 /// Formats a value for an error message. `shape` is a type from the table, such as `core.PodSpec`
 /// or `[]core.ServicePort`.
 #[must_use]
-#[deprecated(note = "quote=>format_value")]
-pub fn quote(shape: &str, value: &Value) -> String {
+pub fn format_value(shape: &str, value: &Value) -> String {
     let mut text = String::new();
     Internal::convert(shape, value).write(None, &mut text);
     text
@@ -217,8 +215,7 @@ pub fn quote(shape: &str, value: &Value) -> String {
 
 /// Returns a unified diff of two values of type `shape`, without the file header.
 #[must_use]
-#[deprecated(note = "difference=>unified_diff")]
-pub fn difference(shape: &str, old: &Value, new: &Value) -> String {
+pub fn unified_diff(shape: &str, old: &Value, new: &Value) -> String {
     let [old, new] = [old, new].map(|value| {
         let mut text = String::new();
         Internal::convert(shape, value).write(Some(0), &mut text);
@@ -245,13 +242,13 @@ mod tests {
     fn structs_are_formatted_as_kubernetes_internal_types() {
         let source = json!({"persistentVolumeName": "a<b"});
         assert_eq!(
-            quote(
+            format_value(
                 "storage.VolumeAttachmentSpec",
                 &json!({"attacher": "a.b", "nodeName": "n", "source": source})
             ),
             r#"{"Attacher":"a.b","Source":{"PersistentVolumeName":"a\u003cb","InlineVolumeSpec":null},"NodeName":"n"}"#
         );
-        let template = quote(
+        let template = format_value(
             "core.PodTemplateSpec",
             &json!({"metadata": {"labels": {"a": "b"}}, "spec": {"hostNetwork": true}}),
         );
@@ -264,7 +261,7 @@ mod tests {
             "{template}"
         );
         let schema = json!({"items": {"type": "string"}, "additionalProperties": false});
-        let schema = quote("apiextensions.JSONSchemaProps", &schema);
+        let schema = format_value("apiextensions.JSONSchemaProps", &schema);
         assert!(
             schema.contains(r#""Items":{"Schema":{"ID":"","#)
                 && schema.contains(r#""JSONSchemas":null}"#),
@@ -285,7 +282,7 @@ mod tests {
             })
         };
         assert_eq!(
-            difference("core.PersistentVolumeClaimSpec", &claim("1Gi"), &claim("2Gi")),
+            unified_diff("core.PersistentVolumeClaimSpec", &claim("1Gi"), &claim("2Gi")),
             "@@ -6,7 +6,7 @@\n  \"Resources\": {\n   \"Limits\": null,\n   \"Requests\": {\n\
              -   \"storage\": \"1Gi\"\n\
              +   \"storage\": \"2Gi\"\n   }\n  },\n  \"VolumeName\": \"\",\n"

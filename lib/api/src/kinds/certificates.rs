@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, items, items_mut, keep, name},
+    common::{AGE, NAME, age, column, items, items_mut, name, restore_field},
     kind::Kind,
     status::check_condition_types,
 };
@@ -55,8 +55,8 @@ const SIGNER_BYTES_MAX: usize = DOMAIN_BYTES_MAX + 1 + 253 + 63 + 1;
 const APPROVAL_CONDITIONS: [&str; 2] = ["Approved", "Denied"];
 
 pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
-    name: names::path_segment,
-    update: |new, old| keep(new, old, "spec"),
+    validate_name: names::path_segment,
+    prepare_for_update: |new, old| restore_field(new, old, "spec"),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         if !is_single_csr_pem(spec.get("request").text()) {
@@ -91,7 +91,7 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
             certificate.forbidden("updates may not modify existing certificate content", errors);
         }
     },
-    part: prepare_approval_update,
+    prepare_subresource: prepare_approval_update,
     complete_update: |subresource, new, old, now| {
         if subresource == "approval" {
             set_condition_timestamps(new, old, now);
@@ -101,7 +101,7 @@ pub static CERTIFICATE_SIGNING_REQUEST: Kind = Kind {
         check_conditions(new, errors);
         check_no_conditions_removed(new, old, errors);
     },
-    fields: &["spec.signerName"],
+    selectable_fields: &["spec.signerName"],
     columns: &[
         NAME,
         AGE,
@@ -144,8 +144,8 @@ fn is_single_csr_pem(text: &str) -> bool {
 /// conditions.
 fn prepare_approval_update(_subresource: &str, new: &mut Value, old: &Value) {
     let conditions = new.at("/status/conditions").cloned();
-    keep(new, old, "spec");
-    keep(new, old, "status");
+    restore_field(new, old, "spec");
+    restore_field(new, old, "status");
     match conditions {
         Some(conditions) => new["status"]["conditions"] = conditions,
         None => new["status"]
@@ -195,10 +195,10 @@ fn check_usages(usages: &At<'_>, errors: &mut Errors) {
     if usages.is_empty() {
         usages.required("", errors);
     }
-    usages.each().for_each(|usage| usage.one_of(USAGES, errors));
+    usages.elements().for_each(|usage| usage.one_of(USAGES, errors));
     let mut seen = BTreeSet::new();
     usages
-        .each()
+        .elements()
         .filter(|usage| !seen.insert(usage.text()))
         .for_each(|usage| usage.duplicate(errors));
 }
@@ -225,7 +225,7 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
     }
     check_dns_labels(at, domain, names::dns_label, errors);
     if !domain.contains('.') {
-        at.quote(
+        at.invalid_value(
             &json!(domain),
             "should be a domain with at least two segments separated by dots",
             errors,
@@ -240,8 +240,9 @@ fn check_signer(at: &At<'_>, errors: &mut Errors) {
 fn check_dns_labels(at: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
     let mut labels = part.split('.').map(|label| (label, rule(label)));
     let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) else { return };
-    let report =
-        |reason| at.quote(&json!(part), format!("validating label {label:?}: {reason}"), errors);
+    let report = |reason| {
+        at.invalid_value(&json!(part), format!("validating label {label:?}: {reason}"), errors)
+    };
     reasons.into_iter().for_each(report);
 }
 
@@ -249,7 +250,7 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
     let at = At::root(object).get("status.conditions");
     check_condition_types(&at, errors);
     let mut decision = None;
-    for condition in at.each() {
+    for condition in at.elements() {
         let type_ = condition.get("type");
         let status = condition.get("status");
         if matches!(type_.text(), "Approved" | "Denied" | "Failed") {
@@ -260,7 +261,11 @@ fn check_conditions(object: &Value, errors: &mut Errors) {
         if APPROVAL_CONDITIONS.contains(&type_.text())
             && *decision.get_or_insert(type_.text()) != type_.text()
         {
-            at.quote(type_.value, "Approved and Denied conditions are mutually exclusive", errors);
+            at.invalid_value(
+                type_.value,
+                "Approved and Denied conditions are mutually exclusive",
+                errors,
+            );
         }
     }
 }
@@ -327,15 +332,15 @@ mod tests {
             "spec": {"signerName": "d.e/f"},
             "status": {"conditions": [{"type": "Approved", "status": "True"}]},
         });
-        CERTIFICATE_SIGNING_REQUEST.prepare_for_part_update("approval", &mut new, &old);
+        CERTIFICATE_SIGNING_REQUEST.prepare_for_subresource_update("approval", &mut new, &old);
         assert_eq!((&new["spec"], &new["status"]["certificate"]), (&old["spec"], &json!("x")));
         assert_eq!(
-            CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &new, &old),
+            CERTIFICATE_SIGNING_REQUEST.validate_subresource_update("approval", &new, &old),
             vec![]
         );
         assert_eq!(format_state(&new), "Approved,Issued");
         assert_eq!(
-            CERTIFICATE_SIGNING_REQUEST.validate_part_update("approval", &old, &new).len(),
+            CERTIFICATE_SIGNING_REQUEST.validate_subresource_update("approval", &old, &new).len(),
             1
         );
     }

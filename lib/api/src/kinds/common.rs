@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-pub use crate::object::{items, items_mut, keep};
+pub use crate::object::{items, items_mut, restore_field};
 use crate::{duration, object::text, strategy::Column};
 
 pub const NAME: Column = Column {

@@ -4,7 +4,9 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, ensure_map, items, join_or_none, keep, name},
+    common::{
+        AGE, NAME, age, column, default, ensure_map, items, join_or_none, name, restore_field,
+    },
     pod::{set_template_defaults, validate_long_running_template, warnings},
     status,
 };
@@ -87,7 +89,7 @@ impl Strategy for DeploymentStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, "status");
+        restore_field(new, old, "status");
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
@@ -125,7 +127,7 @@ impl Strategy for DeploymentStrategy {
 
     // Annotation changes increment the generation, because annotations are copied to the
     // ReplicaSets.
-    fn counted_metadata(&self) -> Option<&'static str> {
+    fn generation_metadata_field(&self) -> Option<&'static str> {
         Some("annotations")
     }
 

@@ -40,12 +40,12 @@ const HINTS_MAX: usize = 8;
 pub struct EndpointSliceStrategy;
 
 fn check_ports(ports: &At<'_>, errors: &mut Errors) {
-    ports.too_many(PORTS_MAX, errors);
+    ports.max_items(PORTS_MAX, errors);
     let mut seen = BTreeSet::new();
-    for port in ports.each().take(PORTS_MAX) {
+    for port in ports.elements().take(PORTS_MAX) {
         let name = port.get("name");
         let protocol = port.get("appProtocol");
-        name.named(names::dns_label, errors);
+        name.validate_if_non_empty(names::dns_label, errors);
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
@@ -61,8 +61,8 @@ fn check_endpoint(endpoint: &At<'_>, address_type: &str, errors: &mut Errors) {
     if addresses.is_empty() {
         addresses.required("must contain at least 1 address", errors);
     }
-    addresses.too_many(ADDRESSES_MAX, errors);
-    for address in addresses.each() {
+    addresses.max_items(ADDRESSES_MAX, errors);
+    for address in addresses.elements() {
         // IPv4 addresses use the legacy IP validation. IPv6 addresses must be in canonical form.
         let error = match address_type {
             "IPv4" => cidr::address_error(address.text()).map(str::to_owned),
@@ -103,23 +103,23 @@ fn check_domain(domain: &At<'_>, errors: &mut Errors) {
     let subdomain_errors = names::dns_subdomain(name);
     let mut labels = name.split('.').map(|label| (label, names::dns_label(label)));
     if !subdomain_errors.is_empty() {
-        domain.quote(&json!(name), subdomain_errors.join(","), errors);
+        domain.invalid_value(&json!(name), subdomain_errors.join(","), errors);
     } else if !name.contains('.') {
-        domain.quote(
+        domain.invalid_value(
             &json!(name),
             "should be a domain with at least two segments separated by dots",
             errors,
         );
     } else if let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) {
-        domain.quote(&json!(label), reasons.join(","), errors);
+        domain.invalid_value(&json!(label), reasons.join(","), errors);
     }
 }
 
 /// Validates the `forZones` or `forNodes` topology hints.
 fn check_hints(hints: &At<'_>, rule: fn(&str) -> Vec<String>, errors: &mut Errors) {
-    hints.too_many(HINTS_MAX, errors);
+    hints.max_items(HINTS_MAX, errors);
     let mut seen = BTreeSet::new();
-    for name in hints.each().take(HINTS_MAX).map(|hint| hint.get("name")) {
+    for name in hints.elements().take(HINTS_MAX).map(|hint| hint.get("name")) {
         if !seen.insert(name.text()) {
             name.duplicate(errors);
         }
@@ -170,8 +170,8 @@ impl Strategy for EndpointSliceStrategy {
         slice.get("addressType").required_one_of(&ADDRESS_TYPES, &mut errors);
         check_ports(&slice.get("ports"), &mut errors);
         let endpoints = slice.get("endpoints");
-        endpoints.too_many(ENDPOINTS_MAX, &mut errors);
-        for endpoint in endpoints.each().take(ENDPOINTS_MAX) {
+        endpoints.max_items(ENDPOINTS_MAX, &mut errors);
+        for endpoint in endpoints.elements().take(ENDPOINTS_MAX) {
             check_endpoint(&endpoint, slice.get("addressType").text(), &mut errors);
         }
         errors
@@ -191,7 +191,7 @@ impl Strategy for EndpointSliceStrategy {
         true
     }
 
-    fn counted_metadata(&self) -> Option<&'static str> {
+    fn generation_metadata_field(&self) -> Option<&'static str> {
         Some("labels")
     }
 

@@ -46,7 +46,7 @@ fn check_reporting_fields(event: &At<'_>, errors: &mut Errors) {
             field.required("", errors);
         }
         if field.len() > SHORT_FIELD_BYTES_MAX {
-            field.quote(
+            field.invalid_value(
                 &json!(""),
                 format!("can have at most {SHORT_FIELD_BYTES_MAX} characters"),
                 errors,
@@ -54,7 +54,7 @@ fn check_reporting_fields(event: &At<'_>, errors: &mut Errors) {
         }
     }
     if event.get("message").len() > MESSAGE_BYTES_MAX {
-        event.get("message").quote(
+        event.get("message").invalid_value(
             &json!(""),
             format!("can have at most {MESSAGE_BYTES_MAX} characters"),
             errors,
@@ -77,13 +77,13 @@ fn check_create(event: &At<'_>, errors: &mut Errors) {
     event.require_fields(&["eventTime"], errors);
     let type_ = event.get("type");
     if !matches!(type_.text(), "Normal" | "Warning") {
-        type_.quote(&json!(""), format!("has invalid value: {}", type_.text()), errors);
+        type_.invalid_value(&json!(""), format!("has invalid value: {}", type_.text()), errors);
     }
     for field in
         ["firstTimestamp", "lastTimestamp", "count", "source"].map(|field| event.get(field))
     {
         if field.is_set() && *field.value != json!(0) && *field.value != json!({}) {
-            field.quote(&json!(""), "needs to be unset", errors);
+            field.invalid_value(&json!(""), "needs to be unset", errors);
         }
     }
 }
@@ -124,7 +124,7 @@ fn check_series(event: &At<'_>, errors: &mut Errors) {
     let last = event.get("series.lastObservedTime");
     if event.get("series").is_set() {
         if count.number().unwrap_or(0) < 2 {
-            count.quote(&json!(""), "should be at least 2", errors);
+            count.invalid_value(&json!(""), "should be at least 2", errors);
         }
         if last.is_empty() {
             last.required("", errors);

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, items, keep, name},
+    common::{AGE, NAME, age, column, items, name, restore_field},
     kind::Kind,
     status,
 };
@@ -63,16 +63,16 @@ pub(super) static WORKLOAD: Kind = Kind {
         let [controller, templates] = ["spec.controllerRef", "spec.podGroupTemplates"]
             .map(|field| At::root(object).get(field));
         if controller.is_set() {
-            controller.get("apiGroup").named(names::dns_subdomain, errors);
+            controller.get("apiGroup").validate_if_non_empty(names::dns_subdomain, errors);
             controller.get("kind").require_valid_name(names::path_segment, errors);
             controller.get("name").require_valid_name(names::path_segment, errors);
         }
         if templates.is_empty() {
             templates.required("must have at least one item", errors);
         }
-        templates.too_many(TEMPLATES_MAX, errors);
+        templates.max_items(TEMPLATES_MAX, errors);
         let mut seen = std::collections::BTreeSet::new();
-        for template in templates.each() {
+        for template in templates.elements() {
             let name = template.get("name");
             name.require_valid_name(names::dns_label, errors);
             if !seen.insert(name.text()) {
@@ -117,8 +117,7 @@ fn check_policy(spec: &At<'_>, errors: &mut Errors) {
 /// Parses [`JOB_ANNOTATION`] into an upper bound of the gang's minimum. `None` for `false` and for
 /// an invalid value.
 #[must_use]
-#[deprecated(note = "job_minimum=>parse_job_min_count")]
-pub fn job_minimum(annotation: &str) -> Option<i64> {
+pub fn parse_job_min_count(annotation: &str) -> Option<i64> {
     if annotation == "true" {
         Some(i64::MAX)
     } else {
@@ -141,7 +140,7 @@ pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
         return;
     }
     let parallelism = job.get("spec.parallelism").number().unwrap_or(1);
-    match job_minimum(gang_annotation.text()) {
+    match parse_job_min_count(gang_annotation.text()) {
         None => gang_annotation.invalid("must be true, false or a positive number of pods", errors),
         Some(minimum) if minimum > parallelism && gang_annotation.text() != "true" => {
             gang_annotation.invalid("must not exceed parallelism", errors)
@@ -173,7 +172,7 @@ pub(super) fn restore_scheduling_group(new: &mut Value, old: &Value, pointer: &s
         && let Some(old) = old.pointer(pointer).filter(|spec| spec.get("schedulingGroup").is_some())
         && let Some(new) = new.pointer_mut(pointer)
     {
-        keep(new, old, "schedulingGroup");
+        restore_field(new, old, "schedulingGroup");
     }
 }
 

@@ -7,7 +7,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::common::{self, AGE, NAME, keep};
+use super::common::{self, AGE, NAME, restore_field};
 use crate::{
     check::Errors,
     field::FieldError,
@@ -19,24 +19,19 @@ use crate::{
 /// one first, then the old one.
 pub struct Kind {
     /// Whether the object has a status that only `/status` changes.
-    #[deprecated(note = "status=>has_status")]
-    pub status: bool,
+    pub has_status: bool,
     /// Metadata that a status update may not change.
     pub metadata_kept_by_status: &'static [&'static str],
     /// Whether `metadata.generation` is incremented when the object changes.
-    #[deprecated(note = "generation=>has_generation")]
-    pub generation: bool,
+    pub has_generation: bool,
     /// Validates an object name and returns the error messages.
-    #[deprecated(note = "name=>validate_name")]
-    pub name: fn(&str) -> Vec<String>,
+    pub validate_name: fn(&str) -> Vec<String>,
     pub defaults: fn(&mut Value),
     /// Prepares an object for creation, after its status has been reset.
-    #[deprecated(note = "create=>prepare_for_create")]
-    pub create: fn(&mut Value, Timestamp),
+    pub prepare_for_create: fn(&mut Value, Timestamp),
     /// Prepares an update, such as by restoring read-only fields. Runs after the old status has
     /// been restored.
-    #[deprecated(note = "update=>prepare_for_update")]
-    pub update: fn(&mut Value, &Value),
+    pub prepare_for_update: fn(&mut Value, &Value),
     /// Validation on create and, unless `validate_on_create_only` is set, on update.
     pub validate: fn(&Value, &mut Errors),
     /// Whether `validate` runs only on create, so that updates run only `validate_update`.
@@ -48,27 +43,23 @@ pub struct Kind {
     pub validate_status: fn(&Value, &Value, &mut Errors),
     /// Restores the fields that an update through the named subresource (other than status) may not
     /// change.
-    #[deprecated(note = "part=>prepare_subresource")]
-    pub part: fn(&str, &mut Value, &Value),
+    pub prepare_subresource: fn(&str, &mut Value, &Value),
     /// Fills in fields omitted from a non-status update. The first argument is the subresource
     /// name.
     pub complete_update: fn(&str, &mut Value, &Value, Timestamp),
     /// Validates an update through the named subresource (other than status).
     pub validate_subresource: fn(&str, &Value, &Value, &mut Errors),
     /// Kind-specific fields supported in field selectors.
-    #[deprecated(note = "fields=>selectable_fields")]
-    pub fields: &'static [&'static str],
+    pub selectable_fields: &'static [&'static str],
     /// The object paths that `field_value` reads, if they differ from `selectable_fields`.
-    #[deprecated(note = "selected_parts=>selector_paths")]
-    pub selected_parts: Option<&'static [&'static str]>,
+    pub selector_paths: Option<&'static [&'static str]>,
     /// Value of one of `selectable_fields`.
     pub field_value: fn(&Value, &str) -> String,
     pub columns: &'static [Column],
     /// Returns an object's table row, with one cell per column.
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
     /// Primary sort key of table rows. The name is the secondary key.
-    #[deprecated(note = "rank=>row_rank")]
-    pub rank: fn(&Value) -> i64,
+    pub row_rank: fn(&Value) -> i64,
     /// Returns the warnings for a write. The old object is `None` on create.
     pub warnings: fn(&Value, Option<&Value>) -> Vec<String>,
     /// Validation that applies only to writes through this API version. Receives the objects in the
@@ -79,36 +70,36 @@ pub struct Kind {
 impl Kind {
     /// The base strategy: Name and Age columns, no status and no generation.
     pub const NEW: Self = Self {
-        status: false,
+        has_status: false,
         metadata_kept_by_status: &[],
-        generation: false,
-        name: names::dns_subdomain,
+        has_generation: false,
+        validate_name: names::dns_subdomain,
         defaults: |_| {},
-        create: |_, _| {},
-        update: |_, _| {},
+        prepare_for_create: |_, _| {},
+        prepare_for_update: |_, _| {},
         validate: |_, _| {},
         validate_on_create_only: false,
         validate_update: |_, _, _| {},
         complete_status: |_, _, _| {},
         validate_status: |_, _, _| {},
-        part: |_, new, old| new.clone_from(old),
+        prepare_subresource: |_, new, old| new.clone_from(old),
         complete_update: |_, _, _, _| {},
         validate_subresource: |_, _, _, _| {},
-        fields: &[],
-        selected_parts: None,
+        selectable_fields: &[],
+        selector_paths: None,
         field_value: selector_value,
         columns: &[NAME, AGE],
         cells: |object, now| vec![common::name(object), common::age(object, now)],
-        rank: |_| 0,
+        row_rank: |_| 0,
         warnings: |_, _| Vec::new(),
         validate_version: |_, _, _| {},
     };
     /// As [`Kind::NEW`], with a generation.
-    pub const WITH_GENERATION: Self = Self { generation: true, ..Self::NEW };
+    pub const WITH_GENERATION: Self = Self { has_generation: true, ..Self::NEW };
     /// As [`Kind::NEW`], with a status.
-    pub const WITH_STATUS: Self = Self { status: true, ..Self::NEW };
+    pub const WITH_STATUS: Self = Self { has_status: true, ..Self::NEW };
     /// As [`Kind::NEW`], with a status and a generation.
-    pub const WITH_GENERATION_AND_STATUS: Self = Self { status: true, ..Self::WITH_GENERATION };
+    pub const WITH_GENERATION_AND_STATUS: Self = Self { has_status: true, ..Self::WITH_GENERATION };
 }
 
 impl Strategy for Kind {
@@ -117,10 +108,10 @@ impl Strategy for Kind {
     }
 
     fn prepare_for_create(&self, object: &mut Value, now: Timestamp) {
-        if self.status {
+        if self.has_status {
             object["status"] = json!({});
         }
-        (self.create)(object, now);
+        (self.prepare_for_create)(object, now);
     }
 
     fn validate(&self, object: &Value) -> Vec<FieldError> {
@@ -136,10 +127,10 @@ impl Strategy for Kind {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        if self.status {
-            keep(new, old, "status");
+        if self.has_status {
+            restore_field(new, old, "status");
         }
-        (self.update)(new, old);
+        (self.prepare_for_update)(new, old);
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
@@ -162,34 +153,39 @@ impl Strategy for Kind {
         errors
     }
 
-    fn prepare_for_part_update(&self, subresource: &str, new: &mut Value, old: &Value) {
-        (self.part)(subresource, new, old);
+    fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+        (self.prepare_subresource)(subresource, new, old);
     }
 
     fn complete_update(&self, subresource: &str, new: &mut Value, old: &Value, now: Timestamp) {
         (self.complete_update)(subresource, new, old, now);
     }
 
-    fn validate_part_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_subresource_update(
+        &self,
+        subresource: &str,
+        new: &Value,
+        old: &Value,
+    ) -> Vec<FieldError> {
         let mut errors = Vec::new();
         (self.validate_subresource)(subresource, new, old, &mut errors);
         errors
     }
 
     fn has_generation(&self) -> bool {
-        self.generation
+        self.has_generation
     }
 
     fn validate_name(&self, name: &str) -> Vec<String> {
-        (self.name)(name)
+        (self.validate_name)(name)
     }
 
     fn selectable_fields(&self) -> &'static [&'static str] {
-        self.fields
+        self.selectable_fields
     }
 
-    fn selected_parts(&self) -> &'static [&'static str] {
-        self.selected_parts.unwrap_or(self.fields)
+    fn selector_paths(&self) -> &'static [&'static str] {
+        self.selector_paths.unwrap_or(self.selectable_fields)
     }
 
     fn field_value(&self, object: &Value, path: &str) -> String {
@@ -205,7 +201,7 @@ impl Strategy for Kind {
     }
 
     fn row_rank(&self, object: &Value) -> i64 {
-        (self.rank)(object)
+        (self.row_rank)(object)
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {

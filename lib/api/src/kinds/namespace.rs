@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::common::{AGE, NAME, age, column, default_if_empty, items, keep, name};
+use super::common::{AGE, NAME, age, column, default_if_empty, items, name, restore_field};
 use crate::{
     check::At,
     field::FieldError,
@@ -69,8 +69,8 @@ impl Strategy for NamespaceStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, "spec");
-        keep(new, old, "status");
+        restore_field(new, old, "spec");
+        restore_field(new, old, "status");
     }
 
     fn validate_update(&self, _new: &Value, _old: &Value) -> Vec<FieldError> {
@@ -94,7 +94,7 @@ impl Strategy for NamespaceStrategy {
         vec![FieldError::invalid("status.Phase", &json!(phase), detail)]
     }
 
-    fn validate_part_update(
+    fn validate_subresource_update(
         &self,
         _subresource: &str,
         new: &Value,
@@ -135,7 +135,8 @@ mod tests {
             texts(NamespaceStrategy.validate(&namespace)),
             [format!("spec.finalizers: {detail}")]
         );
-        let finalized = NamespaceStrategy.validate_part_update("finalize", &namespace, &json!({}));
+        let finalized =
+            NamespaceStrategy.validate_subresource_update("finalize", &namespace, &json!({}));
         assert_eq!(texts(finalized), [format!("spec.finalizers[2]: {detail}")]);
     }
 }

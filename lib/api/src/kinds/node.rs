@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, items, join_or_none, keep, name},
+    common::{AGE, NAME, age, column, default, items, join_or_none, name, restore_field},
     pod::is_extended,
     warnings,
 };
@@ -77,7 +77,7 @@ impl Strategy for NodeStrategy {
                 ));
             }
             if !seen.insert((key, effect)) {
-                let value = internal::quote("core.Taint", taint);
+                let value = internal::format_value("core.Taint", taint);
                 let detail = "taints must be unique by key and effect pair".into();
                 errors.push(FieldError {
                     value,
@@ -110,7 +110,7 @@ impl Strategy for NodeStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, "status");
+        restore_field(new, old, "status");
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
@@ -186,12 +186,12 @@ fn sync_pod_cidrs(spec: &mut Map<String, Value>) {
 }
 
 fn check_pod_cidrs(pod_cidrs: &At<'_>, errors: &mut Errors) {
-    for pod_cidr in pod_cidrs.each() {
+    for pod_cidr in pod_cidrs.elements() {
         cidr::cidr_error(pod_cidr.text())
             .into_iter()
             .for_each(|error| pod_cidr.invalid(error, errors));
     }
-    let ipv6_count = pod_cidrs.each().filter(|pod_cidr| pod_cidr.text().contains(':')).count();
+    let ipv6_count = pod_cidrs.elements().filter(|pod_cidr| pod_cidr.text().contains(':')).count();
     if pod_cidrs.len() > 2 || pod_cidrs.len() == 2 && ipv6_count != 1 {
         pod_cidrs.invalid("may specify no more than one CIDR for each IP family", errors);
     }
@@ -200,7 +200,7 @@ fn check_pod_cidrs(pod_cidrs: &At<'_>, errors: &mut Errors) {
 /// Validates the quantities in `status.capacity` and `status.allocatable`.
 fn check_resources(object: &Value, errors: &mut Errors) {
     for field in ["capacity", "allocatable"] {
-        for (name, amount) in At::root(object).get("status").members(field) {
+        for (name, amount) in At::root(object).get("status").entries(field) {
             let amount = amount.with_path(format!("status.{field}.{name}"));
             let parsed = validate::quantity(amount.value, &amount.path, errors);
             if (name == "pods" || is_extended(name))

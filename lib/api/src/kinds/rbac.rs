@@ -119,11 +119,11 @@ fn check_aggregation(rule: &At<'_>, errors: &mut Vec<FieldError>) {
             errors,
         );
     }
-    for selector in selectors.each() {
+    for selector in selectors.elements() {
         let errors_before = errors.len();
         selector.label_selector(errors);
         if errors.len() > errors_before {
-            selector.quote(&Value::Null, "invalid label selector.", errors);
+            selector.invalid_value(&Value::Null, "invalid label selector.", errors);
         }
     }
 }
@@ -174,7 +174,7 @@ impl Strategy for BindingStrategy {
                     }
                 }
                 "ServiceAccount" => {
-                    name.named(names::dns_subdomain, &mut errors);
+                    name.validate_if_non_empty(names::dns_subdomain, &mut errors);
                     if !text(subject, "/apiGroup").is_empty() {
                         errors.push(FieldError::not_supported(
                             format!("{path}.apiGroup"),

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    common::{AGE, NAME, age, column, default, ensure_map, keep, name},
+    common::{AGE, NAME, age, column, default, ensure_map, name, restore_field},
     deployment::template_cells,
     pod::{set_template_defaults, validate_long_running_template, warnings},
     status,
@@ -72,7 +72,7 @@ impl Strategy for ReplicaSetStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, "status");
+        restore_field(new, old, "status");
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {

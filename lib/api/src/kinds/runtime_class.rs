@@ -20,7 +20,7 @@ pub static RUNTIME_CLASS: Kind = Kind {
     validate: |object, errors| {
         let root = At::root(object);
         root.get("handler").require_valid_name(names::dns_label, errors);
-        for (name, amount) in root.members("overhead.podFixed") {
+        for (name, amount) in root.entries("overhead.podFixed") {
             requirements::check_limit(
                 name,
                 &amount.with_path(format!("overhead.limits[{name}]")),

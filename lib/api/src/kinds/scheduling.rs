@@ -60,7 +60,7 @@ pub static PRIORITY_CLASS: Kind = Kind {
         root.get("preemptionPolicy").one_of(&["PreemptLowerPriority", "Never"], errors);
     },
     // The generation is set on create and never incremented.
-    create: |object, _now| meta::set(object, "generation", 1),
+    prepare_for_create: |object, _now| meta::set(object, "generation", 1),
     validate_on_create_only: true,
     validate_update: |new, old, errors| {
         let new = At::root(new);

@@ -29,7 +29,7 @@ pub(super) fn check_replicas(
     counts.iter().for_each(|field| status.get(field).not_negative(errors));
     let number = |field: &str| status.get(field).number().unwrap_or(0);
     for field in subset_counts.iter().filter(|field| number(field) > number("replicas")) {
-        status.get(field).quote(
+        status.get(field).invalid_value(
             &json!(number(field)),
             "cannot be greater than status.replicas",
             errors,
@@ -37,7 +37,7 @@ pub(super) fn check_replicas(
     }
     if number("availableReplicas") > number("readyReplicas") {
         let available = status.get("availableReplicas");
-        available.quote(
+        available.invalid_value(
             &json!(number("availableReplicas")),
             "cannot be greater than readyReplicas",
             errors,
@@ -50,7 +50,7 @@ pub(super) fn check_collision_count(new: &Value, old: &Value, errors: &mut Error
     let count = |object: &Value| object["status"]["collisionCount"].as_i64();
     if count(new) < count(old) {
         let new_count = json!(count(new).unwrap_or(0));
-        At::root(new).get("status.collisionCount").quote(
+        At::root(new).get("status.collisionCount").invalid_value(
             &new_count,
             "cannot be decremented",
             errors,
@@ -61,7 +61,7 @@ pub(super) fn check_collision_count(new: &Value, old: &Value, errors: &mut Error
 /// Checks only that condition types are set and unique.
 pub(super) fn check_condition_types(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for type_ in conditions.each().map(|condition| condition.get("type")) {
+    for type_ in conditions.elements().map(|condition| condition.get("type")) {
         if !seen.insert(type_.text()) {
             type_.duplicate(errors);
         }
@@ -75,7 +75,7 @@ pub(super) fn check_condition_types(conditions: &At<'_>, errors: &mut Errors) {
 /// time and a reason.
 pub(super) fn check_conditions(conditions: &At<'_>, errors: &mut Errors) {
     let mut seen = BTreeSet::new();
-    for condition in conditions.each() {
+    for condition in conditions.elements() {
         let [type_, reason, message] =
             ["type", "reason", "message"].map(|field| condition.get(field));
         if !seen.insert(type_.text()) {

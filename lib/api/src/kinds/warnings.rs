@@ -225,7 +225,7 @@ pub(super) fn for_persistent_volume(volume: &Value, _old: Option<&Value>) -> Vec
 pub(super) fn for_pvc_spec(spec: &At<'_>) -> Vec<String> {
     let mut warnings = Vec::new();
     for amounts in ["resources.requests", "resources.limits"] {
-        let storage = spec.members(amounts).filter(|(name, _)| *name == "storage");
+        let storage = spec.entries(amounts).filter(|(name, _)| *name == "storage");
         storage.for_each(|(_, amount)| check_fractional_bytes(&amount, &mut warnings));
     }
     warnings
@@ -254,7 +254,7 @@ pub(super) fn for_csi_storage_capacity(capacity: &Value, _old: Option<&Value>) -
     let mut warnings = Vec::new();
     check_node_term(&selector, false, &mut warnings);
     let labels = selector
-        .members("matchLabels")
+        .entries("matchLabels")
         .filter_map(|(key, _)| Some((key, node_label_deprecation(key)?)));
     warnings.extend(
         labels.map(|(key, notice)| format!("{}.matchLabels.{key}: {notice}", selector.path)),
@@ -282,7 +282,7 @@ pub(super) fn for_csi_driver(driver: &Value, old: Option<&Value>) -> Vec<String>
 pub(super) fn for_runtime_class(class: &Value, _old: Option<&Value>) -> Vec<String> {
     let selector = At::root(class).get("scheduling");
     let labels =
-        selector.members("nodeSelector").filter_map(|(key, _)| node_label_deprecation(key));
+        selector.entries("nodeSelector").filter_map(|(key, _)| node_label_deprecation(key));
     labels.map(|notice| format!("scheduling.nodeSelector: {notice}")).collect()
 }
 

@@ -46,7 +46,7 @@ pub fn check_versions(versions: &At<'_>, missing_detail: &str, errors: &mut Erro
         return versions.required(missing_detail, errors);
     }
     let mut seen = BTreeSet::new();
-    for version in versions.each() {
+    for version in versions.elements() {
         if seen.insert(version.text()) {
             version.validate_with(names::dns_1035_label, errors);
         } else {
@@ -65,7 +65,8 @@ fn check_url(url: &At<'_>, errors: &mut Errors) {
     let authority = rest.split('/').next().unwrap_or_default();
     let (user, host) =
         authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-    let mut reject = |bad_value: &str, detail: &str| url.quote(&json!(bad_value), detail, errors);
+    let mut reject =
+        |bad_value: &str, detail: &str| url.invalid_value(&json!(bad_value), detail, errors);
     if scheme != "https" {
         reject(scheme, &format!("'https' is the only allowed URL scheme{URL_FORMAT_HINT}"));
     }

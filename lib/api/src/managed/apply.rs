@@ -4,12 +4,12 @@
 use serde_json::{Map, Value, json};
 
 use super::{
-    Owned, Versions, Writer,
+    ObjectSchema, Versions, Writer,
     compare::merge,
     entries::{self, Entry, Operation},
     fields::FieldSet,
     last_applied,
-    update::{take, unowned_fields},
+    update::{remove_changed_fields, unowned_fields},
     versions::{self, Comparisons},
     walk::{check, collect, remove, with_parent_fields},
 };
@@ -20,8 +20,7 @@ use crate::{
 
 /// A server-side apply request.
 #[derive(Clone, Copy)]
-#[deprecated(note = "Application=>ApplyParams")]
-pub struct Application<'a> {
+pub struct ApplyParams<'a> {
     /// The applied configuration.
     pub config: &'a Value,
     /// The field manager and request details.
@@ -46,10 +45,10 @@ const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// As in Kubernetes: 400 if the kind does not match the request path, 409 on a conflict with
 /// another manager, and 500 if the configuration violates the schema.
 pub fn apply(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     versions: &dyn Versions,
     live: Option<&Value>,
-    request: &Application<'_>,
+    request: &ApplyParams<'_>,
 ) -> Result<Value, Status> {
     check_configuration(object_schema, request)?;
     let mut entries = live.map(entries::from_stored_object).unwrap_or_default();
@@ -103,7 +102,10 @@ fn without_managed_fields(object: &Value) -> Value {
     copy.into()
 }
 
-fn check_configuration(object_schema: &Owned<'_>, request: &Application<'_>) -> Result<(), Status> {
+fn check_configuration(
+    object_schema: &ObjectSchema<'_>,
+    request: &ApplyParams<'_>,
+) -> Result<(), Status> {
     let config = request.config;
     if (text(config, "/apiVersion"), text(config, "/kind"))
         != (request.writer.api_version, request.kind)
@@ -150,11 +152,11 @@ pub fn undecodable_result_error(config: &Value, error: &str) -> Status {
 type Conflicts = Vec<Entry>;
 
 fn merge_and_update_entries(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     versions: &dyn Versions,
     live: &Value,
     mut entries: Vec<Entry>,
-    request: &Application<'_>,
+    request: &ApplyParams<'_>,
     force: bool,
 ) -> Result<(Value, Vec<Entry>), Conflicts> {
     let merged = merge(object_schema.node, Some(live), Some(request.config)).unwrap_or_default();
@@ -195,7 +197,7 @@ fn merge_and_update_entries(
     );
     let mut conflicts: Conflicts = Vec::new();
     for entry in entries.iter().filter(|entry| !entry.is_same_manager(&new_entry)) {
-        let Some(comparison) = comparisons.of(&entry.api_version) else { continue };
+        let Some(comparison) = comparisons.in_version(&entry.api_version) else { continue };
         let fields = entry
             .fields
             .intersection(&comparison.added)
@@ -207,7 +209,7 @@ fn merge_and_update_entries(
     if !force && !conflicts.is_empty() {
         return Err(conflicts);
     }
-    take(&mut entries, &mut comparisons, Some(&new_entry));
+    remove_changed_fields(&mut entries, &mut comparisons, Some(&new_entry));
     if object == *live {
         new_entry.time = last_applied_entry.and_then(|last_applied_entry| last_applied_entry.time);
     }
@@ -225,7 +227,7 @@ fn all_use_version(last_applied_entry: &Entry, entries: &[Entry], api_version: &
 /// Removes the fields that the manager applied last time but omits this time, unless another
 /// manager owns them.
 fn prune(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     merged: Value,
     entries: &[Entry],
     last_applied_entry: &FieldSet,
@@ -307,7 +309,7 @@ mod tests {
         /// Justifies the fast path in `merge_and_update_entries` that skips pruning.
         #[test]
         fn applying_a_superset_of_previous_fields_prunes_nothing(live in any_pod(), before in any_pod(), more in any_pod()) {
-            let object_schema = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+            let object_schema = ObjectSchema::for_type(schema::find("io.k8s.api.core.v1.Pod").unwrap());
             let merged = |live: &Value, config: &Value| merge(object_schema.node, Some(live), Some(config)).unwrap();
             let config = merged(&before, &more);
             let writer = Writer { manager: "m", api_version: "v1", subresource: "", now: jiff::Timestamp::UNIX_EPOCH };

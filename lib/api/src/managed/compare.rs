@@ -21,15 +21,14 @@ pub struct Comparison {
 impl Comparison {
     /// Whether nothing differs.
     #[must_use]
-    #[deprecated(note = "is_same=>is_empty")]
-    pub fn is_same(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.removed.is_empty() && self.modified.is_empty() && self.added.is_empty()
     }
 
     /// Excludes `fields` and their descendants.
     #[must_use]
     pub fn without(self, fields: &FieldSet) -> Self {
-        if fields.is_empty() || self.is_same() {
+        if fields.is_empty() || self.is_empty() {
             return self;
         }
         let Self { removed, modified, added } = self;
@@ -73,9 +72,9 @@ impl Comparison {
     /// itself.
     fn into_container_difference(self, old: Option<&Value>, new: Option<&Value>) -> Difference {
         Difference {
-            removed: self.removed.below(old.is_some() && new.is_none()),
-            modified: self.modified.below(false),
-            added: self.added.below(old.is_none()),
+            removed: self.removed.into_subtree(old.is_some() && new.is_none()),
+            modified: self.modified.into_subtree(false),
+            added: self.added.into_subtree(old.is_none()),
         }
     }
 
@@ -114,8 +113,8 @@ fn visit(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> Difference
             && new.is_some() =>
         {
             let children = visit_members(node, members(old), members(new));
-            let removed = children.removed.below(false);
-            let added = children.added.below(false);
+            let removed = children.removed.into_subtree(false);
+            let added = children.added.into_subtree(false);
             Difference { removed, added, ..visit_leaf(old, new) }
         }
         None => visit_leaf(old, new),
@@ -139,7 +138,7 @@ fn visit_children(node: Node<'_>, old: Option<&Value>, new: Option<&Value>) -> O
 }
 
 fn visit_leaf(old: Option<&Value>, new: Option<&Value>) -> Difference {
-    let leaf = || FieldSet::default().below(true);
+    let leaf = || FieldSet::default().into_subtree(true);
     match (old, new) {
         (None, _) => Difference { added: leaf(), ..Difference::default() },
         (_, None) => Difference { removed: leaf(), ..Difference::default() },
@@ -187,7 +186,7 @@ fn visit_items(list: &dyn ListShape, old: &[Value], new: &[Value]) -> Comparison
         }
     }
     let mut comparison = Comparison::default();
-    let leaf = || FieldSet::default().below(true);
+    let leaf = || FieldSet::default().into_subtree(true);
     for (element, (old, new)) in pairs {
         let difference = match (old.as_slice(), new.as_slice()) {
             ([] | [_], [] | [_]) => visit(list.item(), old.first().copied(), new.first().copied()),

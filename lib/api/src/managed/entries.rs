@@ -154,8 +154,7 @@ pub struct InitialEntries {
 /// Removes `managedFields` from `new` and returns the initial entries for the write. The client's
 /// entries are used if `client_may_set` is true and they are valid; otherwise the live object's are
 /// used. `[]` or `[{}]` clears all ownership.
-#[deprecated(note = "take=>take_initial")]
-pub fn take(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntries {
+pub fn take_initial(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntries {
     let sent = meta::remove(new, "managedFields").unwrap_or_default();
     if meta::get(live, "managedFields") == Some(&sent) {
         return InitialEntries { entries: deduplicate(from_trusted(sent)), from_client: false };
@@ -176,8 +175,7 @@ pub fn take(live: &Value, new: &mut Value, client_may_set: bool) -> InitialEntri
 ///
 /// # Errors
 /// The decoding error, if the entries had to be restored.
-#[deprecated(note = "keep_readable=>restore_if_invalid")]
-pub fn keep_readable(object: &mut Value, before: &Value) -> Result<(), ManagedFieldsError> {
+pub fn restore_if_invalid(object: &mut Value, before: &Value) -> Result<(), ManagedFieldsError> {
     let current = meta::get(object, "managedFields");
     let before = meta::get(before, "managedFields");
     if current == before {
@@ -219,8 +217,7 @@ pub fn set(object: &mut Value, mut entries: Vec<Entry>) {
 /// Merges the oldest Update entries of each API version to reduce their number to
 /// `UPDATE_ENTRIES_MAX`.
 #[must_use]
-#[deprecated(note = "cap=>cap_update_entries")]
-pub fn cap(mut entries: Vec<Entry>) -> Vec<Entry> {
+pub fn cap_update_entries(mut entries: Vec<Entry>) -> Vec<Entry> {
     let is_update = |entry: &Entry| entry.operation == Operation::Update;
     let mut excess =
         entries.iter().filter(|entry| is_update(entry)).count().saturating_sub(UPDATE_ENTRIES_MAX);

@@ -71,8 +71,7 @@ impl FieldSet {
 
     /// Builds a set from paths of field names.
     #[must_use]
-    #[deprecated(note = "of=>from_paths")]
-    pub fn of(paths: &[&[&str]]) -> Self {
+    pub fn from_paths(paths: &[&[&str]]) -> Self {
         let mut set = Self::default();
         for path in paths {
             set.insert(&path.iter().map(|name| PathElement::Field(name)).collect::<Vec<_>>());
@@ -91,8 +90,7 @@ impl FieldSet {
 
     /// Converts the set into the subtree of a parent element. Returns `None` if the set is empty
     /// and the parent is not a member.
-    #[deprecated(note = "below=>into_subtree")]
-    pub(super) fn below(self, is_member: bool) -> Option<Subtree> {
+    pub(super) fn into_subtree(self, is_member: bool) -> Option<Subtree> {
         tree::build_node(is_member, self.0).map(Subtree)
     }
 
@@ -122,7 +120,7 @@ impl FieldSet {
         match self.0.get(&path_element.element()).and_then(tree::node) {
             None => Child::default(),
             Some(found) => {
-                let children = tree::below(found)
+                let children = tree::children(found)
                     .map(|(element, node)| (element.clone(), Value::Object(node.clone())));
                 Child { is_member: tree::is_member(found), descendants: Self(children.collect()) }
             }
@@ -302,11 +300,11 @@ mod tests {
 
     #[test]
     fn element_is_member_if_leaf_or_marked_with_dot() {
-        let mut fields = FieldSet::of(&[&["spec", "replicas"]]);
+        let mut fields = FieldSet::from_paths(&[&["spec", "replicas"]]);
         assert!(!fields.has(&[PathElement::Field("spec")]));
         fields.insert(&[PathElement::Field("spec")]);
         assert_eq!(fields, set(json!({"f:spec": {".": {}, "f:replicas": {}}})));
-        let mut fields = FieldSet::of(&[&["spec"]]);
+        let mut fields = FieldSet::from_paths(&[&["spec"]]);
         fields.insert(&[PathElement::Field("spec"), PathElement::Item("k:{\"a\":1}".into())]);
         assert_eq!(fields.clone().encode(), json!({"f:spec": {".": {}, "k:{\"a\":1}": {}}}));
         assert_eq!(fields.paths(), [".spec", ".spec[a=1]"]);

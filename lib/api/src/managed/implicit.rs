@@ -39,8 +39,7 @@ static CACHE: LazyLock<RwLock<HashMap<&'static str, Arc<ImplicitFields>>>> =
 impl ImplicitFields {
     /// Returns the cached implicit fields of a built-in type.
     #[must_use]
-    #[deprecated(note = "of=>for_type")]
-    pub fn of(type_: &'static Type) -> Arc<Self> {
+    pub fn for_type(type_: &'static Type) -> Arc<Self> {
         // Poisoning is ignored, because a panic cannot leave the map inconsistent.
         if let Some(cached) = CACHE.read().unwrap_or_else(PoisonError::into_inner).get(type_.name) {
             return Arc::clone(cached);
@@ -57,8 +56,10 @@ impl ImplicitFields {
 
     /// The recursion terminates because a struct cannot contain itself by value.
     fn add(&mut self, type_: &'static Type, path: &mut Vec<&'static str>) {
-        for field in
-            type_.fields.iter().filter(|field| field.by_value || field.null || field.always)
+        for field in type_
+            .fields
+            .iter()
+            .filter(|field| field.by_value || field.serializes_null || field.always_serialized)
         {
             path.push(field.name);
             let path_elements: Vec<PathElement<'_>> =
@@ -69,7 +70,7 @@ impl ImplicitFields {
                 self.atomic_fields.push(AtomicField {
                     pointer: format!("/{}", path.join("/")),
                     set,
-                    zero_is_null: field.null,
+                    zero_is_null: field.serializes_null,
                 });
             } else {
                 self.containers.insert(&path_elements);

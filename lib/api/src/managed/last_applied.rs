@@ -7,7 +7,7 @@
 use serde_json::Value;
 
 use super::{
-    Owned,
+    ObjectSchema,
     compare::compare,
     fields::{FieldSet, to_go_json},
     walk::{check, collect},
@@ -18,7 +18,7 @@ const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Fields from the last client-side apply that still have the recorded values.
 pub(super) fn unchanged_fields(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     live: &Value,
     api_version: &str,
 ) -> Option<FieldSet> {

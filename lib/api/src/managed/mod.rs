@@ -29,16 +29,16 @@ mod update;
 mod versions;
 mod walk;
 
-pub use apply::{Application, apply, undecodable_result_error};
-pub use entries::keep_readable;
+pub use apply::{ApplyParams, apply, undecodable_result_error};
+pub use entries::restore_if_invalid;
 pub use error::{ManagedFieldsError, MutateError, ValidationErrors};
 pub use fields::FieldSet;
 pub use implicit::ImplicitFields;
 pub use manager::{default_manager, validate_manager};
 pub use mutate::mutate;
 pub use scale::{from_scale, to_scale};
-pub use update::{Writer, created, keep_times, update};
-pub use versions::{OneVersion, Versions};
+pub use update::{Writer, create, restore_timestamps, update};
+pub use versions::{SingleVersion, Versions};
 
 #[cfg(test)]
 mod tests;
@@ -54,24 +54,22 @@ use crate::schema::Type;
 
 /// The schema information that field management needs for one type.
 #[derive(Clone)]
-#[deprecated(note = "Owned=>ObjectSchema")]
-pub struct Owned<'s> {
+pub struct ObjectSchema<'s> {
     /// The root of the schema.
     pub node: Node<'s>,
     /// Fields that every object of the type has, which no manager owns.
     pub implicit: Arc<ImplicitFields>,
 }
 
-impl Owned<'static> {
+impl ObjectSchema<'static> {
     /// Returns the schema of a built-in type.
     #[must_use]
-    #[deprecated(note = "of=>for_type")]
-    pub fn of(type_: &'static Type) -> Self {
-        Self { node: Node::of(type_), implicit: ImplicitFields::of(type_) }
+    pub fn for_type(type_: &'static Type) -> Self {
+        Self { node: Node::for_type(type_), implicit: ImplicitFields::for_type(type_) }
     }
 }
 
-impl Owned<'_> {
+impl ObjectSchema<'_> {
     fn compare(&self, old: &Value, new: &Value) -> Comparison {
         let mut comparison = compare::compare(self.node, old, new);
         comparison.added = self.implicit.remove_from(comparison.added, new);

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::{MutateError, Owned, compare::merge, shape::Node, walk::check};
+use super::{MutateError, ObjectSchema, compare::merge, shape::Node, walk::check};
 
 /// Merges a policy's configuration into an object.
 ///
@@ -11,7 +11,7 @@ use super::{MutateError, Owned, compare::merge, shape::Node, walk::check};
 /// The configuration violates the schema, or sets an atomic value, which would overwrite its
 /// existing content. Messages match Kubernetes'.
 pub fn mutate(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     object: &Value,
     configuration: &Value,
 ) -> Result<Value, MutateError> {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn mutation_of_atomic_values_is_rejected() {
-        let object_schema = Owned::of(schema::find("io.k8s.api.core.v1.Pod").unwrap());
+        let object_schema = ObjectSchema::for_type(schema::find("io.k8s.api.core.v1.Pod").unwrap());
         let pod = json!({"spec": {"containers": [{"name": "a"}], "tolerations": [{"key": "x"}]}});
         let set = |spec: Value| mutate(&object_schema, &pod, &json!({ "spec": spec }));
         let merged = set(json!({"containers": [{"name": "a", "tty": true}]})).unwrap();
@@ -92,7 +92,7 @@ mod tests {
         ] {
             assert_eq!(set(spec).unwrap_err().to_string(), error);
         }
-        let object_schema = Owned::of(
+        let object_schema = ObjectSchema::for_type(
             schema::find("io.k8s.api.certificates.v1.CertificateSigningRequest").unwrap(),
         );
         let request = json!({"spec": {"extra": {"a": ["b"]}}});

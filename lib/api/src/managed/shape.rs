@@ -81,8 +81,7 @@ impl<'s> Node<'s> {
 
     /// The node of an object of a built-in type.
     #[must_use]
-    #[deprecated(note = "of=>for_type")]
-    pub fn of(type_: &'static Type) -> Node<'static> {
+    pub fn for_type(type_: &'static Type) -> Node<'static> {
         Node { kind: Kind::Object(type_), atomic: type_.map_type == "atomic" }
     }
 
@@ -234,7 +233,7 @@ fn field_node(field: &Field) -> Node<'_> {
 
 fn shape_node(shape: &Shape) -> Node<'_> {
     let kind = match shape {
-        Shape::Object(name) => return schema::find(name).map_or(Node::ANY, Node::of),
+        Shape::Object(name) => return schema::find(name).map_or(Node::ANY, Node::for_type),
         Shape::Map(_) => Kind::Object(shape),
         Shape::List(_) => Kind::List(shape),
         Shape::Any => Kind::Any,

@@ -13,13 +13,13 @@ mod version_tests;
 const DEPLOYMENT: &str = "io.k8s.api.apps.v1.Deployment";
 const CONFIG_MAP: &str = "io.k8s.api.core.v1.ConfigMap";
 
-fn schema_for(type_: &str) -> Owned<'static> {
-    Owned::of(schema::find(type_).unwrap())
+fn schema_for(type_: &str) -> ObjectSchema<'static> {
+    ObjectSchema::for_type(schema::find(type_).unwrap())
 }
 
 fn run_update(type_: &str, live: &Value, new: &mut Value, writer: &Writer<'_>) {
     let object_schema = schema_for(type_);
-    update(&object_schema, &OneVersion(&object_schema), live, new, &FieldSet::default(), writer);
+    update(&object_schema, &SingleVersion(&object_schema), live, new, &FieldSet::default(), writer);
 }
 
 fn at(seconds: i64) -> Timestamp {
@@ -37,8 +37,8 @@ fn apply_as(
     now: i64,
     force: bool,
 ) -> Result<Value, Status> {
-    let status = FieldSet::of(&[&["status"]]);
-    let request = Application {
+    let status = FieldSet::from_paths(&[&["status"]]);
+    let request = ApplyParams {
         config,
         writer: writer(manager, now),
         kind: "Deployment",
@@ -46,7 +46,7 @@ fn apply_as(
         ignored: &status,
     };
     let object_schema = schema_for(DEPLOYMENT);
-    apply(&object_schema, &OneVersion(&object_schema), live, &request)
+    apply(&object_schema, &SingleVersion(&object_schema), live, &request)
 }
 
 fn deployment(spec: Value) -> Value {
@@ -89,10 +89,10 @@ fn managed_fields_after_create_match_kube_apiserver() {
     }));
     object["metadata"]["labels"] = json!({"app": "web"});
     object["status"] = json!({"replicas": 1});
-    created(
+    create(
         &schema_for(DEPLOYMENT),
         &mut object,
-        &FieldSet::of(&[&["status"]]),
+        &FieldSet::from_paths(&[&["status"]]),
         &writer("kubectl-create", 5),
     );
     let port = json!({".": {}, "f:containerPort": {}, "f:protocol": {}});
@@ -122,7 +122,7 @@ fn managed_fields_after_create_match_kube_apiserver() {
 #[test]
 fn update_takes_ownership_of_changed_fields_only() {
     let mut first = deployment(json!({"replicas": 1, "paused": true}));
-    created(&schema_for(DEPLOYMENT), &mut first, &FieldSet::default(), &writer("one", 1));
+    create(&schema_for(DEPLOYMENT), &mut first, &FieldSet::default(), &writer("one", 1));
     let mut second = first.clone();
     second["spec"]["replicas"] = json!(2);
     run_update(DEPLOYMENT, &first, &mut second, &writer("two", 2));
@@ -155,13 +155,13 @@ fn update_takes_ownership_of_changed_fields_only() {
 fn oldest_update_entries_are_merged_above_the_limit() {
     let object_schema = schema_for(CONFIG_MAP);
     let mut object = json!({"metadata": {"name": "x"}, "data": {"k0": ""}});
-    created(&object_schema, &mut object, &FieldSet::default(), &writer("m0", 0));
+    create(&object_schema, &mut object, &FieldSet::default(), &writer("m0", 0));
     for number in 1..14 {
         let mut next = object.clone();
         next["data"][format!("k{number}")] = json!("");
         update(
             &object_schema,
-            &OneVersion(&object_schema),
+            &SingleVersion(&object_schema),
             &object,
             &mut next,
             &FieldSet::default(),
@@ -195,10 +195,10 @@ fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
         submitted_entry("controller", json!({"f:status": {"f:replicas": {}}})),
         submitted_entry("first", json!({"f:spec": {"f:replicas": {}}})),
     ]);
-    created(
+    create(
         &schema_for(DEPLOYMENT),
         &mut object,
-        &FieldSet::of(&[&["status"]]),
+        &FieldSet::from_paths(&[&["status"]]),
         &writer("restore", 5),
     );
     let managers = object["metadata"]["managedFields"]
@@ -213,7 +213,7 @@ fn create_keeps_submitted_managed_fields_for_fields_it_does_not_set() {
 fn empty_list_is_owned_but_null_list_is_not() {
     let fields = |rules: Value| {
         let mut role = json!({"metadata": {"name": "a"}, "rules": rules});
-        created(
+        create(
             &schema_for("io.k8s.api.rbac.v1.ClusterRole"),
             &mut role,
             &FieldSet::default(),
@@ -301,7 +301,7 @@ fn kubectl_takes_over_from_its_client_side_apply() {
     let text = deployment(json!({"replicas": 1})).to_string();
     live["metadata"]["annotations"] =
         json!({"kubectl.kubernetes.io/last-applied-configuration": text});
-    created(
+    create(
         &schema_for(DEPLOYMENT),
         &mut live,
         &FieldSet::default(),
@@ -460,8 +460,8 @@ proptest! {
         let run = |live: Option<&Value>, data: &Value, manager: &'static str| {
             let config = config_map(data);
             let writer = Writer { manager, api_version: "v1", subresource: "", now: at(1) };
-            let request = Application { config: &config, writer, kind: "ConfigMap", force: true, ignored: &none };
-            apply(&object_schema, &OneVersion(&object_schema), live, &request).unwrap()
+            let request = ApplyParams { config: &config, writer, kind: "ConfigMap", force: true, ignored: &none };
+            apply(&object_schema, &SingleVersion(&object_schema), live, &request).unwrap()
         };
         let live = run(None, &before, "other");
         let live = run(Some(&live), &mine, "me");
@@ -496,16 +496,20 @@ fn apply_replaces_list_stored_as_null() {
             api_version: "rbac.authorization.k8s.io/v1",
             ..writer("clusterrole-aggregation-controller", 1)
         };
-        let request = Application {
+        let request = ApplyParams {
             config: &config,
             writer,
             kind: "ClusterRole",
             force: true,
             ignored: &ignored,
         };
-        let applied =
-            apply(&object_schema, &OneVersion(&object_schema), Some(&role(Value::Null)), &request)
-                .unwrap();
+        let applied = apply(
+            &object_schema,
+            &SingleVersion(&object_schema),
+            Some(&role(Value::Null)),
+            &request,
+        )
+        .unwrap();
         assert_eq!(applied["rules"], rules);
     }
 }
@@ -525,14 +529,14 @@ fn apply_of_long_lists_is_not_quadratic() {
     let object_schema = schema_for(CONFIG_MAP);
     let apply = |live: Option<&Value>, config: &Value, manager: &str| {
         let writer = Writer { api_version: "v1", ..writer(manager, 1) };
-        let request = Application {
+        let request = ApplyParams {
             config,
             writer,
             kind: "ConfigMap",
             force: false,
             ignored: &FieldSet::default(),
         };
-        apply(&object_schema, &OneVersion(&object_schema), live, &request).unwrap()
+        apply(&object_schema, &SingleVersion(&object_schema), live, &request).unwrap()
     };
     let live = apply(None, &map(&finalizers(0..40_000)), "one");
     let both = apply(Some(&live), &map(&finalizers(20_000..60_000)), "other");
@@ -542,7 +546,7 @@ fn apply_of_long_lists_is_not_quadratic() {
 
 #[test]
 fn compare_handles_type_change_of_schemaless_value() {
-    let any = Owned { node: shape::Node::ANY, implicit: Arc::default() };
+    let any = ObjectSchema { node: shape::Node::ANY, implicit: Arc::default() };
     let changed = |from: Value, to: Value| {
         let found = any.compare(&json!({ "f": from }), &json!({ "f": to }));
         (found.removed.encode(), found.added.union(&found.modified).encode())

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    Owned, Versions,
+    ObjectSchema, Versions,
     entries::{self, Entry, InitialEntries, Operation},
     fields::FieldSet,
     manager::validate_names,
@@ -48,7 +48,7 @@ impl Writer<'_> {
 /// Fields that no manager can own, because the server sets them or they identify the object.
 pub(super) fn unowned_fields() -> &'static FieldSet {
     static UNOWNED: LazyLock<FieldSet> = LazyLock::new(|| {
-        FieldSet::of(&[
+        FieldSet::from_paths(&[
             &["apiVersion"],
             &["kind"],
             &["metadata"],
@@ -67,14 +67,14 @@ pub(super) fn unowned_fields() -> &'static FieldSet {
 
 /// Sets `managedFields` on create. The writer does not get ownership of fields under `ignored`.
 /// Returns the validation errors of client-supplied entries.
-#[deprecated(note = "created=>create")]
-pub fn created(
-    object_schema: &Owned<'_>,
+pub fn create(
+    object_schema: &ObjectSchema<'_>,
     new: &mut Value,
     ignored: &FieldSet,
     writer: &Writer<'_>,
 ) -> Vec<FieldError> {
-    let InitialEntries { mut entries, from_client } = entries::take(&Value::Null, new, true);
+    let InitialEntries { mut entries, from_client } =
+        entries::take_initial(&Value::Null, new, true);
     let changed = object_schema
         .compare(&json!({}), new)
         .without(ignored)
@@ -86,7 +86,11 @@ pub fn created(
         .iter_mut()
         .for_each(|entry| entry.fields = std::mem::take(&mut entry.fields).difference(&changed));
     entries.retain(|entry| !entry.fields.is_empty());
-    set_and_validate(new, entries::cap(add_to_writer_entry(entries, changed, writer)), from_client)
+    set_and_validate(
+        new,
+        entries::cap_update_entries(add_to_writer_entry(entries, changed, writer)),
+        from_client,
+    )
 }
 
 /// Sets `managedFields`, then validates the remaining entries if the client supplied them.
@@ -99,7 +103,7 @@ fn set_and_validate(new: &mut Value, entries: Vec<Entry>, from_client: bool) -> 
 /// under `ignored` do not affect ownership. Returns the validation errors of client-supplied
 /// entries.
 pub fn update(
-    object_schema: &Owned<'_>,
+    object_schema: &ObjectSchema<'_>,
     versions: &dyn Versions,
     live: &Value,
     new: &mut Value,
@@ -113,7 +117,8 @@ pub fn update(
         meta::copy(new, live, "managedFields");
         return Vec::new();
     }
-    let InitialEntries { mut entries, from_client } = entries::take(live, new, !by_subresource);
+    let InitialEntries { mut entries, from_client } =
+        entries::take_initial(live, new, !by_subresource);
     // For an object without `managedFields`, tracking starts only with the first apply.
     if is_same || entries.is_empty() {
         return set_and_validate(new, entries, from_client);
@@ -122,13 +127,16 @@ pub fn update(
     let changed = comparison.clone().into_changed().difference(unowned_fields());
     let mut comparisons =
         Comparisons::new(versions, (live, new), ignored, (writer.api_version, comparison));
-    take(&mut entries, &mut comparisons, None);
-    set_and_validate(new, entries::cap(add_to_writer_entry(entries, changed, writer)), from_client)
+    remove_changed_fields(&mut entries, &mut comparisons, None);
+    set_and_validate(
+        new,
+        entries::cap_update_entries(add_to_writer_entry(entries, changed, writer)),
+        from_client,
+    )
 }
 
 /// Restores the old entry timestamps if nothing else changed, so that the write is a no-op.
-#[deprecated(note = "keep_times=>restore_timestamps")]
-pub fn keep_times(old: &Value, new: &mut Value) {
+pub fn restore_timestamps(old: &Value, new: &mut Value) {
     let without_timestamps = |object: &Value| {
         let mut entries = entries::from_stored_object(object);
         entries.iter_mut().for_each(|entry| entry.time = None);
@@ -180,8 +188,7 @@ fn add_to_writer_entry(
 }
 
 /// Removes the changed fields from every entry but `except`, comparing in each entry's API version.
-#[deprecated(note = "take=>remove_changed_fields")]
-pub(super) fn take(
+pub(super) fn remove_changed_fields(
     entries: &mut Vec<Entry>,
     comparisons: &mut Comparisons<'_>,
     except: Option<&Entry>,
@@ -190,7 +197,7 @@ pub(super) fn take(
         .iter_mut()
         .filter(|entry| except.is_none_or(|except| !entry.is_same_manager(except)))
     {
-        let Some(comparison) = comparisons.of(&entry.api_version) else {
+        let Some(comparison) = comparisons.in_version(&entry.api_version) else {
             // Drop entries for a removed API version.
             entry.fields = FieldSet::default();
             continue;

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{Owned, compare::Comparison, entries::Entry, fields::FieldSet, walk};
+use super::{ObjectSchema, compare::Comparison, entries::Entry, fields::FieldSet, walk};
 
 /// The schemas of a kind's API versions, and conversion between them.
 pub trait Versions {
     /// Invokes `call` with the version's schema. Does nothing for a removed version.
-    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>));
+    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&ObjectSchema<'_>));
 
     /// Converts an object from its own `apiVersion` to `api_version`. Returns `None` for a removed
     /// version.
@@ -26,11 +26,10 @@ pub trait Versions {
 }
 
 /// A kind whose versions all have the same schema.
-#[deprecated(note = "OneVersion=>SingleVersion")]
-pub struct OneVersion<'o>(pub &'o Owned<'o>);
+pub struct SingleVersion<'o>(pub &'o ObjectSchema<'o>);
 
-impl Versions for OneVersion<'_> {
-    fn with_schema(&self, _: &str, call: &mut dyn FnMut(&Owned<'_>)) {
+impl Versions for SingleVersion<'_> {
+    fn with_schema(&self, _: &str, call: &mut dyn FnMut(&ObjectSchema<'_>)) {
         call(self.0);
     }
 
@@ -43,7 +42,7 @@ impl Versions for OneVersion<'_> {
 pub(super) fn in_version<T>(
     versions: &dyn Versions,
     api_version: &str,
-    mut call: impl FnMut(&Owned<'_>) -> T,
+    mut call: impl FnMut(&ObjectSchema<'_>) -> T,
 ) -> Option<T> {
     let mut result = None;
     versions.with_schema(api_version, &mut |object_schema| result = Some(call(object_schema)));
@@ -89,8 +88,7 @@ impl<'c> Comparisons<'c> {
     }
 
     /// Returns the comparison in `api_version`, or `None` for a removed version.
-    #[deprecated(note = "of=>in_version")]
-    pub fn of(&mut self, api_version: &str) -> Option<&Comparison> {
+    pub fn in_version(&mut self, api_version: &str) -> Option<&Comparison> {
         if !self.by_version.contains_key(api_version) {
             let comparison = self.compare(api_version);
             self.by_version.insert(api_version.to_owned(), comparison);

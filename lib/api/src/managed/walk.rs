@@ -29,7 +29,10 @@ fn collect_children(node: Node<'_>, value: &Value) -> Option<FieldSet> {
                 let is_member = children.is_none()
                     || member.as_object().is_some_and(Map::is_empty)
                     || !node.is_field(name);
-                set.add(&PathElement::Field(name), children.unwrap_or_default().below(is_member));
+                set.add(
+                    &PathElement::Field(name),
+                    children.unwrap_or_default().into_subtree(is_member),
+                );
             }
         }
         Value::Array(items) => {
@@ -50,7 +53,7 @@ fn collect_children(node: Node<'_>, value: &Value) -> Option<FieldSet> {
                 } else {
                     FieldSet::default()
                 };
-                set.add(path_element, children.below(true));
+                set.add(path_element, children.into_subtree(true));
             }
         }
         _ => return None,

@@ -96,13 +96,14 @@ mod tests {
     use serde_json::json;
 
     use super::RESERVED_KEY;
-    use crate::object::readable_bytes;
+    use crate::object::checked_stored_bytes;
 
     #[test]
     fn reserved_name_is_rejected_as_a_key_and_accepted_as_a_value() {
         assert!(
-            readable_bytes(&json!({"spec": {RESERVED_KEY: r#"{"privileged":true}"#}})).is_err()
+            checked_stored_bytes(&json!({"spec": {RESERVED_KEY: r#"{"privileged":true}"#}}))
+                .is_err()
         );
-        assert!(readable_bytes(&json!({"spec": {"key": RESERVED_KEY}})).is_ok());
+        assert!(checked_stored_bytes(&json!({"spec": {"key": RESERVED_KEY}})).is_ok());
     }
 }

@@ -69,15 +69,16 @@ pub fn stored_bytes(object: &Value) -> Bytes {
 /// # Errors
 /// 400 if the object is too deeply nested to be decoded, which would make it impossible to update
 /// or delete.
-#[deprecated(note = "readable_bytes=>checked_stored_bytes")]
-pub fn readable_bytes(object: &Value) -> Result<Bytes, Status> {
-    readable_bytes_with(object, &[])
+pub fn checked_stored_bytes(object: &Value) -> Result<Bytes, Status> {
+    checked_stored_bytes_with(object, &[])
 }
 
 /// Like [`checked_stored_bytes`]. `encoded` has the JSON that replaces the values of some top-level
 /// or metadata fields, by name.
-#[deprecated(note = "readable_bytes_with=>checked_stored_bytes_with")]
-pub fn readable_bytes_with(object: &Value, encoded: &[(&str, &[u8])]) -> Result<Bytes, Status> {
+pub fn checked_stored_bytes_with(
+    object: &Value,
+    encoded: &[(&str, &[u8])],
+) -> Result<Bytes, Status> {
     let mut depth = DepthTracker::default();
     let bytes = write_object(object, encoded, &mut depth);
     depth.check().map(|()| bytes)

@@ -145,7 +145,7 @@ mod tests {
         });
         for strategy in crate::registry::all().iter().map(|resource| resource.stored().strategy) {
             let (_, fields) =
-                Header::decode(object.to_string().as_bytes(), strategy.selected_parts()).unwrap();
+                Header::decode(object.to_string().as_bytes(), strategy.selector_paths()).unwrap();
             for path in strategy.selectable_fields() {
                 let from_full_object = strategy.field_value(&object, path);
                 // `status.podIPs` is not a string. Kubernetes accepts the selector, but its value

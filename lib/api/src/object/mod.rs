@@ -24,11 +24,12 @@ mod sections;
 mod split;
 mod validate;
 
-pub use crate::pointer::{Pointer, field, items, items_mut, keep, text};
+pub use crate::pointer::{Pointer, field, items, items_mut, restore_field, text};
 pub use chunk::{Chunk, ChunkIdentity, list_chunks};
 pub use conditions::{condition, set_condition};
 pub use encoded::{
-    Encoded, ObjectError, has_api_version, readable_bytes, readable_bytes_with, stored_bytes,
+    Encoded, ObjectError, checked_stored_bytes, checked_stored_bytes_with, has_api_version,
+    stored_bytes,
 };
 pub use generate::generate_name;
 pub use handoff::{Handoff, SharedObject};
@@ -36,7 +37,7 @@ pub use header::{Header, Labels};
 pub(crate) use parts::Name;
 pub use parts::Parts;
 pub use prepare::{
-    before_create, before_update, count_generation, dedup_owners, forget_system_fields,
+    before_create, before_update, clear_system_fields, dedup_owner_references, update_generation,
 };
 pub use projections::{Identity, Metadata};
 pub use sections::{Section, SectionName};

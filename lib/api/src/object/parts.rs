@@ -52,11 +52,11 @@ impl<'a> Parts<'a> {
     /// Whether any field of a section is selected.
     pub(super) fn reads(self, section: SectionName) -> bool {
         let selection = match section {
-            SectionName::Metadata => self.wanted("", "metadata"),
-            SectionName::Spec => self.wanted("", "spec"),
-            SectionName::Status => self.wanted("", "status"),
-            SectionName::ManagedFields => match self.wanted("", "metadata") {
-                Selection::Partial(prefix) => self.wanted(prefix, "managedFields"),
+            SectionName::Metadata => self.selection("", "metadata"),
+            SectionName::Spec => self.selection("", "spec"),
+            SectionName::Status => self.selection("", "status"),
+            SectionName::ManagedFields => match self.selection("", "metadata") {
+                Selection::Partial(prefix) => self.selection(prefix, "managedFields"),
                 metadata => metadata,
             },
         };
@@ -65,8 +65,7 @@ impl<'a> Parts<'a> {
 
     /// `prefix` is the path of the enclosing object: empty at the root, otherwise a path
     /// with a trailing dot.
-    #[deprecated(note = "wanted=>selection")]
-    fn wanted(self, prefix: &str, name: &str) -> Selection<'a> {
+    fn selection(self, prefix: &str, name: &str) -> Selection<'a> {
         let end = prefix.len() + name.len();
         let match_path = |path: &'a str| {
             let selected = match path.as_bytes().get(end) {
@@ -131,7 +130,7 @@ impl<'de> Visitor<'de> for Fields<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Value, A::Error> {
         let mut kept = Map::new();
         while let Some(Name(name)) = fields.next_key()? {
-            let value = match self.parts.wanted(self.prefix, &name) {
+            let value = match self.parts.selection(self.prefix, &name) {
                 Selection::Entire => fields.next_value()?,
                 Selection::Partial(prefix) => fields.next_value_seed(Fields { prefix, ..self })?,
                 Selection::Nothing => {

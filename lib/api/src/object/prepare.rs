@@ -22,8 +22,7 @@ const SYSTEM_FIELDS: [&str; 6] = [
 
 /// Clears the server-managed metadata of a new object, so that admission does not receive
 /// client-supplied values.
-#[deprecated(note = "forget_system_fields=>clear_system_fields")]
-pub fn forget_system_fields(object: &mut Value) {
+pub fn clear_system_fields(object: &mut Value) {
     for field in SYSTEM_FIELDS {
         meta::remove(object, field);
     }
@@ -32,7 +31,7 @@ pub fn forget_system_fields(object: &mut Value) {
 /// Sets the UID, creation timestamp and generated name. `random` provides the suffix for
 /// `generateName`.
 pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timestamp) {
-    forget_system_fields(object);
+    clear_system_fields(object);
     let base = meta::text(object, "generateName").to_owned();
     if meta::name(object).is_empty() && !base.is_empty() {
         meta::set(object, "name", generate_name(&base, random));
@@ -42,8 +41,7 @@ pub fn before_create(object: &mut Value, uid: &str, random: [u8; 5], now: Timest
 }
 
 /// Removes duplicate owner references and returns their UIDs.
-#[deprecated(note = "dedup_owners=>dedup_owner_references")]
-pub fn dedup_owners(object: &mut Value) -> Vec<String> {
+pub fn dedup_owner_references(object: &mut Value) -> Vec<String> {
     let Some(owners) = object.at_mut("/metadata/ownerReferences").and_then(Value::as_array_mut)
     else {
         return Vec::new();
@@ -87,8 +85,7 @@ pub fn before_update(new: &mut Value, old: &Value) {
 /// Increments the generation if any field outside the metadata changed, or if the metadata field
 /// named by `tracked_metadata` changed. For a kind with a status subresource, the caller has
 /// already restored the old status.
-#[deprecated(note = "count_generation=>update_generation")]
-pub fn count_generation(new: &mut Value, old: &Value, tracked_metadata: Option<&str>) {
+pub fn update_generation(new: &mut Value, old: &Value, tracked_metadata: Option<&str>) {
     let field_count = |object: &Value| {
         object
             .as_object()
@@ -151,7 +148,7 @@ mod tests {
                 ],
             },
         });
-        assert_eq!(dedup_owners(&mut object), ["a"]);
+        assert_eq!(dedup_owner_references(&mut object), ["a"]);
         assert_eq!(
             object["metadata"]["ownerReferences"],
             json!([owner("a", "A"), owner("b", "B"), owner("a", "X")])
@@ -182,7 +179,7 @@ mod tests {
         );
         let tracked_metadata = |new: &Value, old: &Value, field: Option<&str>| {
             let mut new = new.clone();
-            count_generation(&mut new, old, field);
+            update_generation(&mut new, old, field);
             meta::get(&new, "generation").cloned()
         };
         assert_eq!(tracked_metadata(&new, &old, None), Some(json!(4)));

@@ -6,7 +6,7 @@
 use serde_json::{Map, Value, json};
 
 use super::describe;
-use crate::custom::strategy::Served;
+use crate::custom::strategy::ServedVersion;
 
 /// The OpenAPI definition name, such as `com.example.v1.Foo` for the group `example.com`.
 #[must_use]
@@ -18,11 +18,11 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
 
 /// The OpenAPI schema of a served version. `reference` is the `$ref` to ObjectMeta.
 #[must_use]
-pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
+pub fn schema(served: &ServedVersion, reference: &Value, v2: bool) -> Value {
     let version = served.version();
-    let crd = &served.definition;
+    let crd = &served.crd;
     let preserves = |schema: &Value| schema["x-kubernetes-preserve-unknown-fields"] == true;
-    let mut schema = match version.written_schema() {
+    let mut schema = match version.raw_schema() {
         // Declare no properties at all. If only some were declared, kubectl would reject every
         // other field.
         Value::Null => json!({ "type": "object" }),
@@ -56,7 +56,7 @@ pub fn schema(served: &Served, reference: &Value, v2: bool) -> Value {
 }
 
 /// Adds `x-kubernetes-selectable-fields` to the schema of a version's object or list.
-pub fn add_selectable_fields(served: &Served, schema: &mut Value) {
+pub fn add_selectable_fields(served: &ServedVersion, schema: &mut Value) {
     let version = served.version();
     if !version.selectable_fields.is_empty() {
         let fields = version.selectable_fields.iter().map(|(path, _)| json!({ "fieldPath": path }));
@@ -171,14 +171,13 @@ fn add_embedded_resource_fields(schema: &mut Value, reference: &Value, v2: bool)
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::custom::crd::Definition;
+    use crate::custom::crd::Crd;
     use std::sync::Arc;
 
-    fn served(schema: Value) -> Served {
-        let crd =
-            Definition::parse(&json!({"spec": {"group": "example.com", "names": {"kind": "Foo"},
+    fn served(schema: Value) -> ServedVersion {
+        let crd = Crd::parse(&json!({"spec": {"group": "example.com", "names": {"kind": "Foo"},
             "versions": [{"name": "v1", "schema": {"openAPIV3Schema": schema}}]}}));
-        Served::new(&Arc::new(crd), 0).unwrap()
+        ServedVersion::new(&Arc::new(crd), 0).unwrap()
     }
 
     #[test]

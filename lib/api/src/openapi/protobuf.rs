@@ -11,8 +11,7 @@ use serde_json::{Map, Value};
 /// Media type that clients send in `Accept`.
 pub const MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 /// `Content-Type` of the response.
-#[deprecated(note = "ANSWER_MEDIA_TYPE=>RESPONSE_MEDIA_TYPE")]
-pub const ANSWER_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
+pub const RESPONSE_MEDIA_TYPE: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// The protobuf encoding of a JSON member.
 #[derive(Clone, Copy)]

@@ -119,7 +119,7 @@ pub(super) fn build(
         }
         let Some(type_) = schema::find(name) else { continue };
         for field in &type_.fields {
-            collect(&field.shape, field.any, openapi_version, &mut pending, &mut schemas);
+            collect(&field.shape, field.opaque_type, openapi_version, &mut pending, &mut schemas);
         }
         let mut schema = type_schema(type_, openapi_version);
         let mut group_version_kinds: Vec<&Value> = kinds
@@ -253,7 +253,7 @@ fn type_schema(type_: &Type, openapi_version: OpenApiVersion) -> Value {
 }
 
 fn property(type_: &Type, field: &Field, openapi_version: OpenApiVersion) -> Value {
-    let mut property = shape_schema(&field.shape, field.any, openapi_version, true);
+    let mut property = shape_schema(&field.shape, field.opaque_type, openapi_version, true);
     if let Some(text) = describe::field(type_, field) {
         property["description"] = text.into();
     }
@@ -275,7 +275,7 @@ fn property(type_: &Type, field: &Field, openapi_version: OpenApiVersion) -> Val
     {
         property["default"] = default;
     }
-    let enum_values = field.words();
+    let enum_values = field.enum_values();
     if !enum_values.is_empty() {
         let text = match field.shape {
             Shape::List(_) => &mut property["items"],

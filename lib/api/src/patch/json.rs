@@ -23,28 +23,25 @@ const DEPTH_MAX: usize = 127;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JsonPatchError {
     /// The patch cannot be decoded.
-    #[deprecated(note = "Unreadable=>Malformed")]
-    Unreadable(String),
+    Malformed(String),
     /// The patch exceeds a limit, which the string describes.
-    #[deprecated(note = "TooMuch=>LimitExceeded")]
-    TooMuch(String),
+    LimitExceeded(String),
     /// An operation cannot be applied to the object.
-    #[deprecated(note = "Unfit=>OperationFailed")]
-    Unfit(String),
+    OperationFailed(String),
 }
 
 /// The error response for a client's PATCH request.
 impl From<JsonPatchError> for Status {
     fn from(error: JsonPatchError) -> Self {
         match error {
-            JsonPatchError::Unreadable(reason) => {
+            JsonPatchError::Malformed(reason) => {
                 Self::bad_request(format!("error decoding patch: {reason}"))
             }
-            JsonPatchError::TooMuch(limit) => {
+            JsonPatchError::LimitExceeded(limit) => {
                 let message = format!("Request entity too large: The allowed maximum {limit}");
                 Self::failure(413, "RequestEntityTooLarge", message)
             }
-            JsonPatchError::Unfit(_) => unprocessable(),
+            JsonPatchError::OperationFailed(_) => unprocessable_error(),
         }
     }
 }
@@ -58,8 +55,7 @@ pub fn json_patch(object: &Value, body: &[u8]) -> Result<Value, JsonPatchError> 
 }
 
 /// Applies a JSON patch, or returns `None` if a `test` operation fails.
-#[deprecated(note = "json_patch_if_tests_hold=>json_patch_if_tests_pass")]
-pub fn json_patch_if_tests_hold(
+pub fn json_patch_if_tests_pass(
     object: &Value,
     body: &[u8],
 ) -> Result<Option<Value>, JsonPatchError> {
@@ -75,7 +71,7 @@ pub fn json_patch_if_tests_hold(
 fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
     let wrong_type = |value: &Value, type_prefix: &str| {
         let value = go_json_type(value);
-        JsonPatchError::Unreadable(format!(
+        JsonPatchError::Malformed(format!(
             "json: cannot unmarshal {value} into Go value of type {type_prefix}handlers.jsonPatchOp"
         ))
     };
@@ -83,7 +79,7 @@ fn operations(body: &[u8]) -> Result<Vec<Value>, JsonPatchError> {
         Ok(Value::Array(operations)) => operations,
         Ok(Value::Null) => Vec::new(),
         Ok(other) => return Err(wrong_type(&other, "[]")),
-        Err(error) => return Err(JsonPatchError::Unreadable(go_syntax_error(&error, body))),
+        Err(error) => return Err(JsonPatchError::Malformed(go_syntax_error(&error, body))),
     };
     if let Some(other) =
         operations.iter().find(|operation| !operation.is_object() && !operation.is_null())
@@ -115,25 +111,27 @@ fn apply_operations(object: &Value, body: &[u8]) -> Result<Value, Failure> {
         // An unknown `op` or a missing member is reported as a failed operation instead of a
         // decoding error.
         Err(error) => {
-            return Err(fail(JsonPatchError::Unfit(unknown.unwrap_or_else(|| error.to_string()))));
+            return Err(fail(JsonPatchError::OperationFailed(
+                unknown.unwrap_or_else(|| error.to_string()),
+            )));
         }
     };
     if patch.len() > OPERATIONS_MAX {
         let limit = format!("operations in a JSON patch is {OPERATIONS_MAX}, got {}", patch.len());
-        return Err(fail(JsonPatchError::TooMuch(limit)));
+        return Err(fail(JsonPatchError::LimitExceeded(limit)));
     }
     let mut patched = object.clone();
     let mut cost = Cost::default();
     for operation in patch.iter() {
         if apply_operation(&mut patched, operation, &mut cost).is_none() {
             return Err(Failure {
-                error: JsonPatchError::Unfit(failure_message(&patched, operation)),
+                error: JsonPatchError::OperationFailed(failure_message(&patched, operation)),
                 is_failed_test: fails_test(&patched, operation),
             });
         }
         if cost.moved_items > MOVED_ITEMS_MAX {
             let limit = format!("items that a JSON patch moves is {MOVED_ITEMS_MAX}");
-            return Err(fail(JsonPatchError::TooMuch(limit)));
+            return Err(fail(JsonPatchError::LimitExceeded(limit)));
         }
     }
     Ok(patched)
@@ -287,8 +285,7 @@ fn remove_value(document: &mut Value, path: &str, cost: &mut Cost) -> Option<Val
 }
 
 /// Kubernetes' generic 422 error for a patch that cannot be applied. It includes no details.
-#[deprecated(note = "unprocessable=>unprocessable_error")]
-pub(super) fn unprocessable() -> Status {
+pub(super) fn unprocessable_error() -> Status {
     let mut status = Status::failure(
         422,
         "Invalid",

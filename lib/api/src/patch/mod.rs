@@ -30,10 +30,10 @@ use crate::{
 };
 
 pub use crate::go::go_type;
-pub use json::{JsonPatchError, json_patch, json_patch_if_tests_hold};
+pub use json::{JsonPatchError, json_patch, json_patch_if_tests_pass};
 pub use strategic::strategic_merge;
 pub(crate) use type_meta::check_custom;
-pub use type_meta::nameless;
+pub use type_meta::missing_name_error;
 pub(crate) use warnings::strict_errors;
 
 /// The patch format, determined by the request's media type.
@@ -115,7 +115,7 @@ pub fn apply(
     if patch_type == PatchType::Strategic {
         type_meta::restore(&mut patched, object);
     }
-    errors.extend(problems.strict);
+    errors.extend(problems.strict_errors);
     match validation {
         FieldValidation::Strict if !errors.is_empty() => Err(invalid_patch(strict_error(&errors))),
         FieldValidation::Warn => Ok(Patched { object: patched, warnings: errors }),

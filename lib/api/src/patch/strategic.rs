@@ -9,7 +9,7 @@ use std::collections::HashSet;
 
 use serde_json::{Map, Value};
 
-use super::{JsonPatchError, json::unprocessable};
+use super::{JsonPatchError, json::unprocessable_error};
 use crate::go;
 use crate::schema::{self, Field, Shape, Type};
 use crate::status::Status;
@@ -83,13 +83,13 @@ pub fn strategic_merge(object: Value, patch: Value, type_: &'static Type) -> Res
         merge_map(object, patch, Schema::Type(type_), &mut Cost::default()).map_err(|error| {
             match error {
                 MergeError::Malformed(message) => Status::bad_request(message),
-                MergeError::Unsupported => unprocessable(),
+                MergeError::Unsupported => unprocessable_error(),
                 MergeError::TooLarge => {
                     let limit = format!(
                         "size of the list items that a strategic merge patch repeats is \
                          {REMERGED_VALUES_MAX} values"
                     );
-                    Status::from(JsonPatchError::TooMuch(limit))
+                    Status::from(JsonPatchError::LimitExceeded(limit))
                 }
                 MergeError::Other(message) => Status::failure(500, "", message),
             }

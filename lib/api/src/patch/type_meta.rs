@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::invalid_patch_error;
 use crate::{
     field::FieldError,
-    object::{keep, meta},
+    object::{meta, restore_field},
     resources::{self, ResourceKey},
     status::Status,
 };
@@ -19,7 +19,7 @@ fn type_meta(object: &Value) -> [&str; 2] {
 
 /// Discards changes that a strategic merge patch made to `apiVersion` or `kind`.
 pub(super) fn restore(patched: &mut Value, object: &Value) {
-    ["apiVersion", "kind"].into_iter().for_each(|field| keep(patched, object, field));
+    ["apiVersion", "kind"].into_iter().for_each(|field| restore_field(patched, object, field));
 }
 
 /// Checks the type of a built-in object after a JSON or merge patch. A removed `kind` is restored.
@@ -33,14 +33,14 @@ pub(super) fn check(patched: &mut Value, object: &Value) -> Result<(), Status> {
     }
     check_shape(patched)?;
     if patched["kind"].as_str().unwrap_or_default().is_empty() {
-        keep(patched, object, "kind");
+        restore_field(patched, object, "kind");
     }
     let [version, kind] = type_meta(patched);
     let [old_version, old_kind] = type_meta(object);
     if version.is_empty() && !old_version.is_empty() {
         // If `apiVersion` is missing, Kubernetes decodes an object without a name, so its error is
         // about the name rather than the version.
-        return Err(nameless(meta::name(object)));
+        return Err(missing_name_error(meta::name(object)));
     }
     if (version, kind) == (old_version, old_kind) {
         return Ok(());
@@ -115,8 +115,7 @@ fn check_shape(patched: &Value) -> Result<(), Status> {
 
 /// The 400 error for an object without a name, where `name` comes from the request URL.
 #[must_use]
-#[deprecated(note = "nameless=>missing_name_error")]
-pub fn nameless(name: &str) -> Status {
+pub fn missing_name_error(name: &str) -> Status {
     Status::bad_request(format!(
         "the name of the object ({name} based on URL) was undeterminable: name must be provided"
     ))

@@ -14,7 +14,7 @@ use super::{
     wire::{put_bytes, put_message, put_number, put_tag_and_length},
 };
 use crate::{
-    resources::{PARTIAL, PARTIAL_LIST},
+    resources::{PARTIAL_OBJECT_METADATA, PARTIAL_OBJECT_METADATA_LIST},
     schema::{self, Type},
 };
 
@@ -42,8 +42,7 @@ impl Enveloped {
 
     /// The object with its envelope, as used in GET responses and watch events.
     #[must_use]
-    #[deprecated(note = "whole=>bytes")]
-    pub fn whole(&self) -> Bytes {
+    pub fn bytes(&self) -> Bytes {
         self.bytes.clone()
     }
 
@@ -105,10 +104,12 @@ pub fn encode_any(object: &Value) -> Option<Bytes> {
     let partial = |object: &Value| partial_message(&serde_json::to_vec(&object["metadata"]).ok()?);
     let items = object["items"].as_array().into_iter().flatten();
     let messages: Option<Vec<Bytes>> = match (kind, super::find_type(version, kind)) {
-        (PARTIAL, _) => return Some(Enveloped::new(version, kind, &partial(object)?).whole()),
-        (PARTIAL_LIST, _) => items.map(partial).collect(),
+        (PARTIAL_OBJECT_METADATA, _) => {
+            return Some(Enveloped::new(version, kind, &partial(object)?).bytes());
+        }
+        (PARTIAL_OBJECT_METADATA_LIST, _) => items.map(partial).collect(),
         (_, Some(type_)) => {
-            return Some(Enveloped::new(version, kind, &encode_message(type_, object)?).whole());
+            return Some(Enveloped::new(version, kind, &encode_message(type_, object)?).bytes());
         }
         // List kinds are not in the schema table.
         (_, None) => {
@@ -204,7 +205,7 @@ mod tests {
                     .boxed()
             }
             // For union types, generate the schema alternative.
-            Shape::Any if Union::from_type_name(field.any).is_some() => {
+            Shape::Any if Union::from_type_name(field.opaque_type).is_some() => {
                 Just(json!({"type": "string"})).boxed()
             }
             Shape::Any => {
@@ -252,7 +253,7 @@ mod tests {
         }
         // Only fields with a protobuf number are encoded. Kind and version are in the envelope.
         let fields: Vec<&'static Field> =
-            type_.fields.iter().filter(|field| !field.numbers.is_empty()).collect();
+            type_.fields.iter().filter(|field| !field.protobuf_numbers.is_empty()).collect();
         let chosen = proptest::sample::subsequence(fields.clone(), 0..=fields.len().min(4));
         let members = chosen.prop_flat_map(move |fields| {
             fields
@@ -311,7 +312,7 @@ mod tests {
         .unwrap();
         assert_eq!(object.message(), &b"\x0a\x03\x0a\x01x"[..]);
         assert_eq!(
-            decode(&object.whole()).unwrap(),
+            decode(&object.bytes()).unwrap(),
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}})
         );
         assert_eq!(partial_message(br#"{"name":"x"}"#).unwrap(), object.message());

@@ -46,7 +46,7 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
         // Fields that are inlined in JSON but belong to an embedded message in protobuf.
         let mut embedded: Vec<(&'static Field, &RawValue)> = Vec::new();
         while let Some(Name(name)) = members.next_key()? {
-            match self.type_.field(&name).map(|field| (field, field.numbers.as_slice())) {
+            match self.type_.field(&name).map(|field| (field, field.protobuf_numbers.as_slice())) {
                 Some((field, [number])) => {
                     members.next_value_seed(FieldWriter::field(self.bytes, *number, field))?
                 }
@@ -54,7 +54,7 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
                 _ => drop(members.next_value::<IgnoredAny>()?),
             }
         }
-        embedded.sort_by_key(|(field, _)| &field.numbers);
+        embedded.sort_by_key(|(field, _)| &field.protobuf_numbers);
         put_embedded_fields(self.bytes, &embedded, 0).map_err(A::Error::custom)
     }
 }
@@ -64,10 +64,12 @@ fn put_embedded_fields(
     fields: &[(&'static Field, &RawValue)],
     level: usize,
 ) -> serde_json::Result<()> {
-    for group in fields.chunk_by(|left, right| left.0.numbers[level] == right.0.numbers[level]) {
+    for group in fields
+        .chunk_by(|left, right| left.0.protobuf_numbers[level] == right.0.protobuf_numbers[level])
+    {
         let Some((field, value)) = group.first() else { continue };
-        let number = field.numbers[level];
-        if field.numbers.len() == level + 1 {
+        let number = field.protobuf_numbers[level];
+        if field.protobuf_numbers.len() == level + 1 {
             FieldWriter::field(bytes, number, field).deserialize(*value)?;
         } else {
             put_message(bytes, number, |bytes| put_embedded_fields(bytes, group, level + 1))?;
@@ -89,8 +91,7 @@ impl<'b> FieldWriter<'b> {
         Self { bytes, number, field, shape: &field.shape }
     }
 
-    #[deprecated(note = "text=>put_string")]
-    fn text(self, text: &str) {
+    fn put_string(self, text: &str) {
         let Self { bytes, number, shape: Shape::Scalar(scalar), .. } = self else { return };
         match scalar {
             Scalar::String => put_bytes(bytes, number, text.as_bytes()),
@@ -111,8 +112,7 @@ impl<'b> FieldWriter<'b> {
         }
     }
 
-    #[deprecated(note = "amount=>put_json_number")]
-    fn amount(self, value: &Number) {
+    fn put_json_number(self, value: &Number) {
         let integer = value.as_i64().unwrap_or_default();
         match self.shape {
             Shape::Scalar(Scalar::Int32 | Scalar::Int64) => {
@@ -124,14 +124,13 @@ impl<'b> FieldWriter<'b> {
             Shape::Scalar(Scalar::Double) => {
                 put_double(self.bytes, self.number, value.as_f64().unwrap_or_default())
             }
-            Shape::Scalar(Scalar::Quantity) => self.text(&value.to_string()),
+            Shape::Scalar(Scalar::Quantity) => self.put_string(&value.to_string()),
             _ => {}
         }
     }
 
     /// Writes each map entry as a key/value message.
-    #[deprecated(note = "entries=>put_entries")]
-    fn entries<'de, A: MapAccess<'de>>(
+    fn put_entries<'de, A: MapAccess<'de>>(
         self,
         shape: &'static Shape,
         mut members: A,
@@ -168,7 +167,7 @@ impl<'de> DeserializeSeed<'de> for FieldWriter<'_> {
         if !matches!(self.shape, Shape::Any) {
             return deserializer.deserialize_any(self);
         }
-        if let Some(alternative) = Union::from_type_name(self.field.any) {
+        if let Some(alternative) = Union::from_type_name(self.field.opaque_type) {
             let value = Value::deserialize(deserializer)?;
             return put_message(self.bytes, self.number, |bytes| alternative.encode(bytes, &value))
                 .map_err(D::Error::custom);
@@ -201,24 +200,24 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<(), E> {
-        self.amount(&value.into());
+        self.put_json_number(&value.into());
         Ok(())
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<(), E> {
-        self.amount(&value.into());
+        self.put_json_number(&value.into());
         Ok(())
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<(), E> {
         if let Some(value) = Number::from_f64(value) {
-            self.amount(&value);
+            self.put_json_number(&value);
         }
         Ok(())
     }
 
     fn visit_str<E>(self, text: &str) -> Result<(), E> {
-        self.text(text);
+        self.put_string(text);
         Ok(())
     }
 
@@ -237,7 +236,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
                     MessageWriter { bytes, type_ }.visit_map(members)
                 })
             }
-            Shape::Map(item) => self.entries(item, members),
+            Shape::Map(item) => self.put_entries(item, members),
             _ => IgnoredAny.visit_map(members).map(drop),
         }
     }

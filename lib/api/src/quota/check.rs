@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{list::List, scope, usage::Evaluator};
+use super::{list::ResourceList, scope, usage::Evaluator};
 use crate::object::Pointer;
 
 /// The reason that a quota rejects a change, with Kubernetes' message.
@@ -18,7 +18,7 @@ pub enum AdmitError {
     #[error("quota usage is negative for resource(s): {}", .resources.join(","))]
     NegativeUsage { resources: Vec<String> },
     #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
-    Exceeded { quota: String, requested: List, used: List, limited: List },
+    Exceeded { quota: String, requested: ResourceList, used: ResourceList, limited: ResourceList },
 }
 
 /// A create or update to check against a quota.
@@ -34,32 +34,36 @@ pub struct Change<'a> {
     pub is_status: bool,
 }
 
-fn hard(quota: &Value) -> List {
-    List::parse(quota.at("/status/hard"))
+fn hard(quota: &Value) -> ResourceList {
+    ResourceList::parse(quota.at("/status/hard"))
 }
 
-fn used(quota: &Value) -> List {
-    List::parse(quota.at("/status/used"))
+fn used(quota: &Value) -> ResourceList {
+    ResourceList::parse(quota.at("/status/used"))
 }
 
 /// Whether a quota applies to an object: it limits a resource that the evaluator tracks, and its
 /// scopes match.
 #[must_use]
 pub fn matches(evaluator: Evaluator<'_>, object: &Value, quota: &Value) -> bool {
-    hard(quota).0.keys().any(|name| evaluator.measures(name))
+    hard(quota).0.keys().any(|name| evaluator.tracks(name))
         && scope::matches(evaluator, object, quota)
 }
 
 /// Returns the usage that a change adds to a quota (empty if the quota does not apply).
-pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List, AdmitError> {
+pub fn admit(
+    change: &Change<'_>,
+    quota: &Value,
+    now: Timestamp,
+) -> Result<ResourceList, AdmitError> {
     let Change { evaluator, object, old, is_status } = *change;
     if !matches(evaluator, object, quota) {
-        return Ok(List::default());
+        return Ok(ResourceList::default());
     }
     let name = quota["metadata"]["name"].as_str().unwrap_or_default();
     let hard = hard(quota);
     let used = used(quota);
-    let tracked_limits = hard.filtered(|name, _| evaluator.measures(name));
+    let tracked_limits = hard.filter(|name, _| evaluator.tracks(name));
     if let Some(detail) = evaluator.missing_resources(object, &tracked_limits) {
         return Err(AdmitError::MissingResources { quota: name.to_owned(), detail });
     }
@@ -78,17 +82,17 @@ pub fn admit(change: &Change<'_>, quota: &Value, now: Timestamp) -> Result<List,
         return Err(AdmitError::NegativeUsage { resources: negative });
     }
     if !old.is_null() && matches(evaluator, old, quota) {
-        usage = usage.beyond(&evaluator.usage(old, now));
+        usage = usage.saturating_sub(&evaluator.usage(old, now));
     }
-    let added = usage.filtered(|_, amount| !amount.quantity.is_zero()).masked(&hard);
+    let added = usage.filter(|_, amount| !amount.quantity.is_zero()).mask(&hard);
     let mut after = used.clone();
     after.add_all(&added);
-    let exceeded = added.filtered(|name, _| hard.0[name].quantity < after.0[name].quantity);
+    let exceeded = added.filter(|name, _| hard.0[name].quantity < after.0[name].quantity);
     if exceeded.0.is_empty() || is_status {
         return Ok(added);
     }
-    let used = used.masked(&exceeded);
-    let limited = hard.masked(&exceeded);
+    let used = used.mask(&exceeded);
+    let limited = hard.mask(&exceeded);
     Err(AdmitError::Exceeded { quota: name.to_owned(), requested: exceeded, used, limited })
 }
 
@@ -99,11 +103,11 @@ pub fn object_usage(
     object: &Value,
     quota: &Value,
     now: Timestamp,
-) -> List {
+) -> ResourceList {
     if scope::matches(evaluator, object, quota) {
         evaluator.usage(object, now)
     } else {
-        List::default()
+        ResourceList::default()
     }
 }
 
@@ -112,18 +116,20 @@ pub fn object_usage(
 #[must_use]
 pub fn quota_status(
     quota: &Value,
-    total: &List,
+    total: &ResourceList,
     is_tracked: impl Fn(&str) -> bool,
 ) -> Option<Value> {
-    let hard = List::parse(quota.at("/spec/hard"));
-    let mut used = hard.filtered(|name, _| is_tracked(name));
+    let hard = ResourceList::parse(quota.at("/spec/hard"));
+    let mut used = hard.filter(|name, _| is_tracked(name));
     for (name, amount) in &mut used.0 {
         *amount = total.0.get(name).copied().unwrap_or_default();
     }
     let reported_hard = self::hard(quota);
     let reported_used = self::used(quota);
     let has_status = quota.at("/status/hard").is_some() && quota.at("/status/used").is_some();
-    let is_up_to_date = has_status && reported_hard.same(&hard) && reported_used.same(&used);
+    let is_up_to_date = has_status
+        && reported_hard.has_same_quantities(&hard)
+        && reported_used.has_same_quantities(&used);
     (!is_up_to_date).then(|| {
         json!({
             "hard": quota["spec"].get("hard").cloned().unwrap_or_else(|| json!({})),
@@ -285,13 +291,16 @@ mod tests {
             "services.nodeports=1"
         );
         let reverted = Change { evaluator: services, object: &old, old: &new, is_status: false };
-        assert_eq!(admit(&reverted, &quota, Timestamp::UNIX_EPOCH).unwrap(), List::default());
+        assert_eq!(
+            admit(&reverted, &quota, Timestamp::UNIX_EPOCH).unwrap(),
+            ResourceList::default()
+        );
     }
 
     #[test]
     fn status_is_returned_only_when_out_of_date() {
-        let mut total = List::default();
-        total.add("pods", super::super::Amount::of(2));
+        let mut total = ResourceList::default();
+        total.add("pods", super::super::Amount::from_count(2));
         let reported = quota(json!({"pods": "5", "unknown.io/x": "1"}), json!({"pods": "1"}));
         let status = quota_status(&reported, &total, |name| name == "pods").unwrap();
         assert_eq!(

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{Amount, List, usage::Evaluator};
+use super::{Amount, ResourceList, usage::Evaluator};
 use crate::{
     kinds::pod::DEVICE_CLASS_RESOURCE,
     object::{Pointer, meta, text},
@@ -49,8 +49,7 @@ pub static NONE: ExtendedResources =
 
 /// Returns the owning pod's name and UID if the claim was created for its extended resources.
 #[must_use]
-#[deprecated(note = "made_for=>owning_pod")]
-pub fn made_for(claim: &Value) -> Option<(&str, &str)> {
+pub fn owning_pod(claim: &Value) -> Option<(&str, &str)> {
     let owners =
         meta::get(claim, "ownerReferences").and_then(Value::as_array).into_iter().flatten();
     let mut pods = owners.filter(|owner| {
@@ -80,7 +79,7 @@ impl ExtendedResources {
             Some((meta::name(class).to_owned(), resource.to_owned()))
         };
         let pod_claim = |claim: &Value| {
-            let (_, uid) = made_for(claim)?;
+            let (_, uid) = owning_pod(claim)?;
             Some(PodClaim { pod_uid: uid.to_owned(), order: creation_order(claim) })
         };
         Self {
@@ -92,8 +91,8 @@ impl ExtendedResources {
 
     /// Adds the extended resource equivalents of a claim's device usage, minus the usage already
     /// charged to its pod.
-    pub(super) fn add(&self, list: &mut List, claim: &Value, now: Timestamp) {
-        let mut extended = List::default();
+    pub(super) fn add(&self, list: &mut ResourceList, claim: &Value, now: Timestamp) {
+        let mut extended = ResourceList::default();
         for (name, amount) in &list.0 {
             let Some(class) = name.strip_suffix(DEVICES) else { continue };
             extended.add(&format!("requests.{DEVICE_CLASS_RESOURCE}{class}"), *amount);
@@ -101,15 +100,15 @@ impl ExtendedResources {
                 extended.add(&format!("requests.{resource}"), *amount);
             }
         }
-        let uncharged = extended.beyond(&self.usage_charged_to_pod(claim, now));
-        list.add_all(&uncharged.filtered(|_, amount: Amount| !amount.quantity.is_zero()));
+        let uncharged = extended.saturating_sub(&self.usage_charged_to_pod(claim, now));
+        list.add_all(&uncharged.filter(|_, amount: Amount| !amount.quantity.is_zero()));
     }
 
     /// The usage already charged to the claim's owning pod. Only one claim per pod gets this
     /// deduction.
-    fn usage_charged_to_pod(&self, claim: &Value, now: Timestamp) -> List {
-        let Some((_, uid)) = made_for(claim) else { return List::default() };
-        let Some(pod) = self.pods.get(uid) else { return List::default() };
+    fn usage_charged_to_pod(&self, claim: &Value, now: Timestamp) -> ResourceList {
+        let Some((_, uid)) = owning_pod(claim) else { return ResourceList::default() };
+        let Some(pod) = self.pods.get(uid) else { return ResourceList::default() };
         let is_pods_claim = match pod.at("/status/extendedResourceClaimStatus/resourceClaimName") {
             Some(name) => *name == meta::name(claim),
             None => self
@@ -117,7 +116,11 @@ impl ExtendedResources {
                 .iter()
                 .all(|other| other.pod_uid != uid || other.order >= creation_order(claim)),
         };
-        if is_pods_claim { Evaluator::new("", "pods").usage(pod, now) } else { List::default() }
+        if is_pods_claim {
+            Evaluator::new("", "pods").usage(pod, now)
+        } else {
+            ResourceList::default()
+        }
     }
 }
 
@@ -163,7 +166,8 @@ mod tests {
         let claims = [claim("a", Some("p"), 4), claim("b", Some("p"), 4)];
         let extended = ExtendedResources::new(&[class], &claims, [pod]);
         let used = |claim: &Value| {
-            let evaluator = Evaluator::new("resource.k8s.io", "resourceclaims").with(&extended);
+            let evaluator = Evaluator::new("resource.k8s.io", "resourceclaims")
+                .with_extended_resources(&extended);
             let used = evaluator.usage(claim, Timestamp::UNIX_EPOCH);
             [
                 "gpu.deviceclass.resource.k8s.io/devices",

@@ -11,15 +11,14 @@ use serde_json::Value;
 
 use super::{
     check::{Change, matches},
-    list::List,
+    list::ResourceList,
     scope,
 };
 
 /// One `limitedResources` entry of the quota admission configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-#[deprecated(note = "Limited=>LimitedResource")]
-pub struct Limited {
+pub struct LimitedResource {
     pub api_group: String,
     /// Plural resource name.
     pub resource: String,
@@ -40,7 +39,7 @@ pub enum Uncovered {
 
 /// Checks that the namespace's quotas cover every limited resource and scope of a change.
 pub fn check_covered(
-    limited: &[Limited],
+    limited: &[LimitedResource],
     change: &Change<'_>,
     quotas: &[Value],
     now: Timestamp,
@@ -51,11 +50,11 @@ pub fn check_covered(
         quotas.iter().filter(|quota| matches(evaluator, object, quota)).collect();
     let is_new =
         old.is_null() || matching_quotas.iter().any(|quota| !matches(evaluator, old, quota));
-    let is_nonzero = |list: &List| list.0.values().any(|amount| !amount.quantity.is_zero());
+    let is_nonzero = |list: &ResourceList| list.0.values().any(|amount| !amount.quantity.is_zero());
     let uses_more = if is_new {
         is_nonzero(&usage)
     } else {
-        is_nonzero(&usage.beyond(&evaluator.usage(old, now)))
+        is_nonzero(&usage.saturating_sub(&evaluator.usage(old, now)))
     };
     if !uses_more {
         return Ok(());
@@ -128,12 +127,12 @@ mod tests {
     use super::*;
     use crate::quota::Evaluator;
 
-    fn limited(entry: Value) -> Vec<Limited> {
+    fn limited(entry: Value) -> Vec<LimitedResource> {
         vec![serde_json::from_value(entry).unwrap()]
     }
 
     fn check(
-        limited: &[Limited],
+        limited: &[LimitedResource],
         object: &Value,
         old: &Value,
         quotas: &[Value],

@@ -17,9 +17,8 @@ pub struct Amount {
 impl Amount {
     /// Creates an amount from an integer count.
     #[must_use]
-    #[deprecated(note = "of=>from_count")]
-    pub fn of(number: i64) -> Self {
-        Self { quantity: Quantity::from_whole(number), binary: false }
+    pub fn from_count(number: i64) -> Self {
+        Self { quantity: Quantity::from_integer(number), binary: false }
     }
 
     /// Parses a JSON string or number. An invalid quantity yields zero.
@@ -48,10 +47,9 @@ impl fmt::Display for Amount {
 
 /// Amounts by resource name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "List=>ResourceList")]
-pub struct List(pub BTreeMap<String, Amount>);
+pub struct ResourceList(pub BTreeMap<String, Amount>);
 
-impl List {
+impl ResourceList {
     /// Parses a JSON map of quantities. Returns an empty list if the value is not a map.
     #[must_use]
     pub fn parse(value: Option<&Value>) -> Self {
@@ -79,8 +77,7 @@ impl List {
 
     /// Returns `self - other`, with each amount clamped at zero.
     #[must_use]
-    #[deprecated(note = "beyond=>saturating_sub")]
-    pub fn beyond(&self, other: &Self) -> Self {
+    pub fn saturating_sub(&self, other: &Self) -> Self {
         let differences = self.0.iter().map(|(name, amount)| {
             let subtrahend = other.0.get(name).copied().unwrap_or_default();
             let quantity = (amount.quantity - subtrahend.quantity).max(Quantity::default());
@@ -90,8 +87,7 @@ impl List {
     }
 
     /// Subtracts `other` in place, clamping each amount at zero.
-    #[deprecated(note = "take_away=>saturating_sub_assign")]
-    pub fn take_away(&mut self, other: &Self) {
+    pub fn saturating_sub_assign(&mut self, other: &Self) {
         for (name, amount) in &mut self.0 {
             if let Some(subtrahend) = other.0.get(name) {
                 amount.quantity = (amount.quantity - subtrahend.quantity).max(Quantity::default());
@@ -101,23 +97,20 @@ impl List {
 
     /// Returns the amounts whose names are also in `names`.
     #[must_use]
-    #[deprecated(note = "masked=>mask")]
-    pub fn masked(&self, names: &Self) -> Self {
-        self.filtered(|name, _| names.0.contains_key(name))
+    pub fn mask(&self, names: &Self) -> Self {
+        self.filter(|name, _| names.0.contains_key(name))
     }
 
     /// Returns the amounts for which `keep` is true.
     #[must_use]
-    #[deprecated(note = "filtered=>filter")]
-    pub fn filtered(&self, keep: impl Fn(&str, Amount) -> bool) -> Self {
+    pub fn filter(&self, keep: impl Fn(&str, Amount) -> bool) -> Self {
         let kept = self.0.iter().filter(|(name, amount)| keep(name, **amount));
         Self(kept.map(|(name, amount)| (name.clone(), *amount)).collect())
     }
 
     /// Whether the amounts are equal, ignoring their format.
     #[must_use]
-    #[deprecated(note = "same=>has_same_quantities")]
-    pub fn same(&self, other: &Self) -> bool {
+    pub fn has_same_quantities(&self, other: &Self) -> bool {
         self.0.len() == other.0.len()
             && self.0.iter().all(|(name, amount)| {
                 other
@@ -129,7 +122,7 @@ impl List {
 }
 
 /// Formats as `a=1,b=2`.
-impl fmt::Display for List {
+impl fmt::Display for ResourceList {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts: Vec<String> =
             self.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect();

@@ -14,7 +14,7 @@ mod scope;
 mod usage;
 
 pub use check::{AdmitError, Change, admit, matches, object_usage, quota_status};
-pub use extended::{ExtendedResources, made_for};
-pub use limited::{Limited, Uncovered, check_covered};
-pub use list::{Amount, List};
+pub use extended::{ExtendedResources, owning_pod};
+pub use limited::{LimitedResource, Uncovered, check_covered};
+pub use list::{Amount, ResourceList};
 pub use usage::{Evaluator, is_binary, is_charged};

@@ -5,12 +5,12 @@ use serde_json::Value;
 
 use super::{
     extended::{self, DEVICES, ExtendedResources},
-    list::{Amount, List},
+    list::{Amount, ResourceList},
 };
 use crate::{
     kinds::pod::{
         requirements::may_be_dra_backed,
-        resources::{Amounts, amounts, pod_resources_during_resize},
+        resources::{ResourceQuantities, parse_resources, pod_resources_during_resize},
     },
     object::{Pointer, meta, text},
 };
@@ -55,22 +55,19 @@ impl<'a> Evaluator<'a> {
 
     /// Also counts ResourceClaims against the extended resources that they map to.
     #[must_use]
-    #[deprecated(note = "with=>with_extended_resources")]
-    pub fn with(self, extended: &'a ExtendedResources) -> Self {
+    pub fn with_extended_resources(self, extended: &'a ExtendedResources) -> Self {
         Self { extended, ..self }
     }
 
     /// Whether this evaluator is for ResourceClaims.
     #[must_use]
-    #[deprecated(note = "is_of_claims=>is_for_resource_claims")]
-    pub fn is_of_claims(&self) -> bool {
+    pub fn is_for_resource_claims(&self) -> bool {
         (self.group, self.plural) == ("resource.k8s.io", "resourceclaims")
     }
 
     /// Returns the name of the object count quota: `count/PLURAL.GROUP`.
     #[must_use]
-    #[deprecated(note = "object_count=>object_count_name")]
-    pub fn object_count(&self) -> String {
+    pub fn object_count_name(&self) -> String {
         if self.group.is_empty() {
             format!("count/{}", self.plural)
         } else {
@@ -78,16 +75,14 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    #[deprecated(note = "is=>is_core_resource")]
-    fn is(&self, plural: &str) -> bool {
+    fn is_core_resource(&self, plural: &str) -> bool {
         self.group.is_empty() && self.plural == plural
     }
 
     /// Whether objects of this resource count against the quota resource `name`.
     #[must_use]
-    #[deprecated(note = "measures=>tracks")]
-    pub fn measures(&self, name: &str) -> bool {
-        if name == self.object_count() {
+    pub fn tracks(&self, name: &str) -> bool {
+        if name == self.object_count_name() {
             return true;
         }
         match (self.group, self.plural) {
@@ -115,20 +110,20 @@ impl<'a> Evaluator<'a> {
 
     /// Returns the quota usage of an object.
     #[must_use]
-    pub fn usage(&self, object: &Value, now: Timestamp) -> List {
-        let mut list = List::default();
-        list.add(&self.object_count(), Amount::of(1));
-        if self.is("pods") && is_charged(object, now) {
+    pub fn usage(&self, object: &Value, now: Timestamp) -> ResourceList {
+        let mut list = ResourceList::default();
+        list.add(&self.object_count_name(), Amount::from_count(1));
+        if self.is_core_resource("pods") && is_charged(object, now) {
             add_pod(&mut list, object);
-        } else if self.is("services") {
+        } else if self.is_core_resource("services") {
             add_service(&mut list, object);
-        } else if self.is("persistentvolumeclaims") {
+        } else if self.is_core_resource("persistentvolumeclaims") {
             add_claim(&mut list, object);
-        } else if self.is_of_claims() {
+        } else if self.is_for_resource_claims() {
             add_devices(&mut list, object);
             self.extended.add(&mut list, object, now);
         } else if self.group.is_empty() && COUNTED_BY_PLURAL.contains(&self.plural) {
-            list.add(self.plural, Amount::of(1));
+            list.add(self.plural, Amount::from_count(1));
         }
         list
     }
@@ -136,8 +131,12 @@ impl<'a> Evaluator<'a> {
     /// Returns an error message if containers omit a CPU or memory request or limit that is in
     /// `tracked_limits`.
     #[must_use]
-    pub fn missing_resources(&self, object: &Value, tracked_limits: &List) -> Option<String> {
-        if !self.is("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
+    pub fn missing_resources(
+        &self,
+        object: &Value,
+        tracked_limits: &ResourceList,
+    ) -> Option<String> {
+        if !self.is_core_resource("pods") || object.at("/spec/resources").is_some_and(has_amounts) {
             return None;
         }
         let parts: Vec<String> = REQUIRED_PER_CONTAINER
@@ -163,7 +162,7 @@ fn describe_missing(pod: &Value, name: &str) -> Option<String> {
     let lists = ["/spec/containers", "/spec/initContainers"].into_iter();
     let containers = lists.filter_map(|list| pod.at(list)?.as_array()).flatten();
     let mut names: Vec<&str> = containers
-        .filter(|container| !amounts(container, field).contains_key(resource))
+        .filter(|container| !parse_resources(container, field).contains_key(resource))
         .map(|container| container["name"].as_str().unwrap_or_default())
         .collect();
     names.sort_unstable();
@@ -189,12 +188,12 @@ pub fn is_charged(pod: &Value, now: Timestamp) -> bool {
     }
 }
 
-fn add_pod(list: &mut List, pod: &Value) {
-    list.add("pods", Amount::of(1));
+fn add_pod(list: &mut ResourceList, pod: &Value) {
+    list.add("pods", Amount::from_count(1));
     let spec = &pod["spec"];
     let requests = pod_resources_during_resize(pod, "requests");
     let limits = pod_resources_during_resize(pod, "limits");
-    let amount = |amounts: &Amounts, field: &str, name: &str| {
+    let amount = |amounts: &ResourceQuantities, field: &str, name: &str| {
         amounts
             .get(name)
             .map(|quantity| Amount { quantity: *quantity, binary: is_binary(spec, field, name) })
@@ -229,9 +228,9 @@ pub fn is_binary(spec: &Value, field: &str, name: &str) -> bool {
         .is_some_and(|text| text.ends_with('i'))
 }
 
-fn add_service(list: &mut List, service: &Value) {
+fn add_service(list: &mut ResourceList, service: &Value) {
     let ports = service.at("/spec/ports").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    let count = |number: usize| Amount::of(i64::try_from(number).unwrap_or(i64::MAX));
+    let count = |number: usize| Amount::from_count(i64::try_from(number).unwrap_or(i64::MAX));
     let kind = text(service, "/spec/type");
     let allocates = service.at("/spec/allocateLoadBalancerNodePorts") != Some(&Value::Bool(false));
     let node_ports = match kind {
@@ -243,12 +242,12 @@ fn add_service(list: &mut List, service: &Value) {
             .count(),
         _ => 0,
     };
-    list.add("services", Amount::of(1));
-    list.add("services.loadbalancers", Amount::of(i64::from(kind == "LoadBalancer")));
+    list.add("services", Amount::from_count(1));
+    list.add("services.loadbalancers", Amount::from_count(i64::from(kind == "LoadBalancer")));
     list.add("services.nodeports", count(node_ports));
 }
 
-fn add_claim(list: &mut List, claim: &Value) {
+fn add_claim(list: &mut ResourceList, claim: &Value) {
     let annotation = meta::annotation(claim, "volume.beta.kubernetes.io/storage-class");
     let class = annotation.unwrap_or_else(|| text(claim, "/spec/storageClassName"));
     let mut add = |name: &str, amount: Amount| {
@@ -257,7 +256,7 @@ fn add_claim(list: &mut List, claim: &Value) {
             list.add(&format!("{class}{STORAGE_CLASS}{name}"), amount);
         }
     };
-    add("persistentvolumeclaims", Amount::of(1));
+    add("persistentvolumeclaims", Amount::from_count(1));
     let Some(requested) = claim.at("/spec/resources/requests/storage").map(Amount::parse) else {
         return;
     };
@@ -267,18 +266,18 @@ fn add_claim(list: &mut List, claim: &Value) {
     // Round up to whole bytes.
     add(
         "requests.storage",
-        Amount { quantity: crate::quantity::Quantity::from_whole(max.quantity.whole()), ..max },
+        Amount { quantity: crate::quantity::Quantity::from_integer(max.quantity.value()), ..max },
     );
 }
 
-fn add_devices(list: &mut List, claim: &Value) {
+fn add_devices(list: &mut ResourceList, claim: &Value) {
     let requests =
         claim.at("/spec/devices/requests").and_then(Value::as_array).into_iter().flatten();
     for request in requests {
         let alternatives = request["firstAvailable"].as_array().into_iter().flatten();
         let options: Vec<&Value> = request.get("exactly").into_iter().chain(alternatives).collect();
         // For each device class, charge the largest alternative.
-        let mut max = List::default();
+        let mut max = ResourceList::default();
         for option in options {
             let class = format!("{}{DEVICES}", text(option, "/deviceClassName"));
             let count = if option["allocationMode"] == "All" {
@@ -287,8 +286,8 @@ fn add_devices(list: &mut List, claim: &Value) {
                 option["count"].as_i64().unwrap_or(1)
             };
             let current = max.0.entry(class).or_default();
-            if Amount::of(count).quantity > current.quantity {
-                *current = Amount::of(count);
+            if Amount::from_count(count).quantity > current.quantity {
+                *current = Amount::from_count(count);
             }
         }
         list.add_all(&max);

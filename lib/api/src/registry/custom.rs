@@ -17,8 +17,8 @@ use serde_json::Value;
 use super::{Resource, Subresource};
 use crate::{
     custom::{
-        crd::{Definition, Version},
-        strategy::{CustomStrategy, Served},
+        crd::{Crd, Version},
+        strategy::{CustomStrategy, ServedVersion},
     },
     field::FieldError,
     resources::ResourceKey,
@@ -36,8 +36,7 @@ const SUBRESOURCE_VERBS: &[&str] = &["get", "patch", "update"];
 /// A server's registry entries, interned by shape.
 #[derive(Default)]
 pub struct Entries {
-    #[deprecated(note = "known=>served")]
-    known: Mutex<HashMap<Shape, (&'static Resource, &'static CustomStrategy)>>,
+    served: Mutex<HashMap<Shape, (&'static Resource, &'static CustomStrategy)>>,
     stored: Mutex<HashMap<Shape, &'static Resource>>,
 }
 
@@ -54,8 +53,7 @@ struct Shape {
 }
 
 impl Shape {
-    #[deprecated(note = "of=>new")]
-    fn of(crd: &Definition, version: &Version) -> Self {
+    fn new(crd: &Crd, version: &Version) -> Self {
         let names = &crd.names;
         Self {
             group: crd.group.clone(),
@@ -82,15 +80,14 @@ fn leak_all(texts: &[String]) -> &'static [&'static str] {
 impl Entries {
     /// The entries of a CRD's served versions in spec order, with their strategies updated to this
     /// CRD. A version that would exceed `SHAPES_MAX` is omitted.
-    #[deprecated(note = "of=>served_resources")]
-    pub fn of(&self, crd: &Arc<Definition>) -> Vec<&'static Resource> {
-        let mut interned = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn served_resources(&self, crd: &Arc<Crd>) -> Vec<&'static Resource> {
+        let mut interned = self.served.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::new();
         for (index, version) in
             crd.versions.iter().enumerate().filter(|(_, version)| version.served)
         {
-            let Some(served) = Served::new(crd, index).map(Arc::new) else { continue };
-            let shape = Shape::of(crd, version);
+            let Some(served) = ServedVersion::new(crd, index).map(Arc::new) else { continue };
+            let shape = Shape::new(crd, version);
             if let Some((resource, strategy)) = interned.get(&shape) {
                 strategy.swap(served);
                 entries.push(*resource);
@@ -108,10 +105,10 @@ impl Entries {
 
     /// The entry for the server's internal access to a CRD's objects in their stored form; `None`
     /// if it would exceed `SHAPES_MAX`.
-    pub fn stored(&self, crd: &Definition) -> Option<&'static Resource> {
+    pub fn stored(&self, crd: &Crd) -> Option<&'static Resource> {
         let version = crd.storage_version()?;
         let mut interned = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
-        let shape = Shape::of(crd, version);
+        let shape = Shape::new(crd, version);
         if let Some(resource) = interned.get(&shape) {
             return Some(resource);
         }
@@ -149,7 +146,7 @@ impl Strategy for StoredFormStrategy {
     }
 }
 
-fn entry(crd: &Definition, version: &Version, strategy: &'static dyn Strategy) -> Resource {
+fn entry(crd: &Crd, version: &Version, strategy: &'static dyn Strategy) -> Resource {
     let names = &crd.names;
     let key = ResourceKey {
         group: leak(&crd.group),
@@ -198,7 +195,7 @@ mod tests {
     #[test]
     fn crd_update_with_same_shape_reuses_registry_entry() {
         let crd = |description: &str| {
-            Arc::new(Definition::parse(&json!({
+            Arc::new(Crd::parse(&json!({
                 "spec": {
                     "group": "g",
                     "scope": "Cluster",
@@ -215,8 +212,8 @@ mod tests {
             })))
         };
         let entries = Entries::default();
-        let first = entries.of(&crd("a"));
-        let second = entries.of(&crd("b"));
+        let first = entries.served_resources(&crd("a"));
+        let second = entries.served_resources(&crd("b"));
         assert_eq!(first.len(), 1);
         assert!(std::ptr::eq(first[0], second[0]));
         let interned =

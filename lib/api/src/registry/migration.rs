@@ -69,7 +69,9 @@ impl Resource {
         let converted = decoded
             .filter(Value::is_object)
             .and_then(|object| to_storage_version(storage_key, object));
-        let Some((object, type_)) = converted.zip(schema::of(storage_key)) else { return value };
+        let Some((object, type_)) = converted.zip(schema::find_by_key(storage_key)) else {
+            return value;
+        };
         let (mut object, _) = walk_value(object, type_, Dialect::Json);
         self.stored().strategy.set_defaults(&mut object);
         if *storage_key == SERVICES {
@@ -153,7 +155,7 @@ fn type_for_older_version(
     kind: &str,
 ) -> Option<&'static Type> {
     let is_compatible = kind == storage_key.kind && is_compatible_version(storage_key, api_version);
-    is_compatible.then(|| schema::of(storage_key)).flatten()
+    is_compatible.then(|| schema::find_by_key(storage_key)).flatten()
 }
 
 #[cfg(test)]
@@ -171,7 +173,7 @@ mod tests {
         let stored =
             protobuf::encode::object(api_version, resource.key.kind, type_, json.as_bytes())
                 .unwrap()
-                .whole();
+                .bytes();
         serde_json::from_slice(&resource.to_native_form(stored)).unwrap()
     }
 

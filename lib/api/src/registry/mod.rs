@@ -14,7 +14,7 @@ use ahash::HashMap;
 use serde_json::Value;
 
 use crate::conversion::Conversion;
-use crate::decode::{self, Decoded, Expected, FieldValidation};
+use crate::decode::{self, Decoded, ExpectedType, FieldValidation};
 use crate::kinds;
 use crate::object::Encoded;
 use crate::patch::{self, PatchType, Patched};
@@ -62,7 +62,7 @@ pub struct Resource {
 
 impl fmt::Debug for Resource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.qualified())
+        formatter.write_str(&self.qualified_name())
     }
 }
 
@@ -88,7 +88,7 @@ static RESOURCES: LazyLock<Vec<Resource>> = LazyLock::new(|| {
     // The core group has separate discovery documents and sorts first.
     let rank = |resource: &Resource| {
         let key = resource.key;
-        let (group, version) = priority::of_served(resource.key.group, resource.key.version);
+        let (group, version) = priority::served_priority(resource.key.group, resource.key.version);
         (!key.group.is_empty(), Reverse(group), key.group, Reverse(version), key.plural)
     };
     resources.sort_by_key(rank);
@@ -156,21 +156,21 @@ pub fn find_kind(api_version: &str, kind: &str) -> Option<&'static Resource> {
 
 /// The resource with this key.
 #[must_use]
-#[deprecated(note = "of=>find_by_key")]
-pub fn of(key: &ResourceKey) -> Option<&'static Resource> {
+pub fn find_by_key(key: &ResourceKey) -> Option<&'static Resource> {
     find(key.group, key.version, key.plural)
 }
 
 /// Group versions in the order of discovery.
 #[must_use]
 pub fn group_versions() -> Vec<(&'static str, &'static str)> {
-    group_versions_of(&with_custom(&[]))
+    distinct_group_versions(&with_custom(&[]))
 }
 
 /// Returns the group versions of `resources` in order, without consecutive duplicates.
 #[must_use]
-#[deprecated(note = "group_versions_of=>distinct_group_versions")]
-pub fn group_versions_of(resources: &[&'static Resource]) -> Vec<(&'static str, &'static str)> {
+pub fn distinct_group_versions(
+    resources: &[&'static Resource],
+) -> Vec<(&'static str, &'static str)> {
     let mut list: Vec<_> =
         resources.iter().map(|resource| (resource.key.group, resource.key.version)).collect();
     list.dedup();
@@ -192,15 +192,14 @@ impl Resource {
         if let Some(served) = self.strategy.custom() {
             return served.decode(body, validation);
         }
-        let expected =
-            Expected::of(self).ok_or_else(|| Status::internal_error("the kind has no schema"))?;
+        let expected = ExpectedType::for_resource(self)
+            .ok_or_else(|| Status::internal_error("the kind has no schema"))?;
         decode::decode(body, expected, validation)
     }
 
     /// Returns the warning to add to every response if this version of the resource is deprecated.
     #[must_use]
-    #[deprecated(note = "deprecation=>deprecation_warning")]
-    pub fn deprecation(&self) -> Option<String> {
+    pub fn deprecation_warning(&self) -> Option<String> {
         if let Some(served) = self.strategy.custom() {
             return served.version().deprecation_warning.clone();
         }
@@ -212,11 +211,10 @@ impl Resource {
 
     /// Builds the error for unknown or duplicate fields under strict field validation.
     #[must_use]
-    #[deprecated(note = "refuse_strictly=>strict_decoding_error")]
-    pub fn refuse_strictly(&self, strict_errors: &[String]) -> Status {
-        match (self.strategy.custom(), Expected::of(self)) {
-            (Some(served), _) => served.refuse_strictly(strict_errors),
-            (None, Some(expected)) => decode::refuse_strictly(expected, strict_errors),
+    pub fn strict_decoding_error(&self, strict_errors: &[String]) -> Status {
+        match (self.strategy.custom(), ExpectedType::for_resource(self)) {
+            (Some(served), _) => served.strict_decoding_error(strict_errors),
+            (None, Some(expected)) => decode::strict_decoding_error(expected, strict_errors),
             (None, None) => Status::bad_request(decode::strict_error(strict_errors)),
         }
     }
@@ -256,7 +254,9 @@ impl Resource {
     pub fn unknown_fields(&self, object: &Value) -> Vec<String> {
         let type_ = self.type_().filter(|_| self.strategy.custom().is_none());
         type_
-            .map(|type_| decode::walk_value(object.clone(), type_, decode::Dialect::Json).1.strict)
+            .map(|type_| {
+                decode::walk_value(object.clone(), type_, decode::Dialect::Json).1.strict_errors
+            })
             .unwrap_or_default()
     }
 
@@ -269,7 +269,7 @@ impl Resource {
     /// Returns the storage version, on which validation, table columns and selectors operate.
     #[must_use]
     pub fn stored(&self) -> &Self {
-        if self.conversion.is_none() { self } else { of(&self.stored_as).unwrap_or(self) }
+        if self.conversion.is_none() { self } else { find_by_key(&self.stored_as).unwrap_or(self) }
     }
 
     /// Converts a defaulted object to the storage version.
@@ -325,8 +325,7 @@ impl Resource {
 
     /// Returns the group-qualified name, such as `pods` or `deployments.apps`.
     #[must_use]
-    #[deprecated(note = "qualified=>qualified_name")]
-    pub fn qualified(&self) -> String {
+    pub fn qualified_name(&self) -> String {
         if self.key.group.is_empty() {
             self.key.plural.to_owned()
         } else {
@@ -338,9 +337,9 @@ impl Resource {
     #[must_use]
     pub fn list_kind(&self) -> String {
         if let Some(served) =
-            self.strategy.custom().filter(|served| !served.definition.names.list_kind.is_empty())
+            self.strategy.custom().filter(|served| !served.crd.names.list_kind.is_empty())
         {
-            return served.definition.names.list_kind.clone();
+            return served.crd.names.list_kind.clone();
         }
         format!("{}List", self.key.kind)
     }
@@ -364,7 +363,7 @@ impl Resource {
     /// Type of the objects in the schema table; `None` for a custom resource.
     #[must_use]
     pub fn type_(&self) -> Option<&'static Type> {
-        *self.type_.get_or_init(|| schema::of(&self.key))
+        *self.type_.get_or_init(|| schema::find_by_key(&self.key))
     }
 }
 
@@ -378,11 +377,10 @@ impl Subresource {
     }
 }
 
-impl Expected<'static> {
+impl ExpectedType<'static> {
     /// The type accepted by a resource's main endpoints.
     #[must_use]
-    #[deprecated(note = "of=>for_resource")]
-    pub fn of(resource: &Resource) -> Option<Self> {
+    pub fn for_resource(resource: &Resource) -> Option<Self> {
         let key = resource.key;
         Some(Self {
             group: key.group,
@@ -395,8 +393,7 @@ impl Expected<'static> {
 
     /// The type accepted by a subresource's endpoint.
     #[must_use]
-    #[deprecated(note = "of_subresource=>for_subresource")]
-    pub fn of_subresource(resource: &Resource, subresource: &Subresource) -> Option<Self> {
+    pub fn for_subresource(resource: &Resource, subresource: &Subresource) -> Option<Self> {
         let (group, version) =
             subresource.group_version.unwrap_or((resource.key.group, resource.key.version));
         Some(Self {
@@ -423,7 +420,7 @@ mod tests {
     #[test]
     fn entries_are_found_by_path_and_by_kind() {
         for resource in all() {
-            assert_eq!(of(&resource.key).unwrap().key, resource.key);
+            assert_eq!(find_by_key(&resource.key).unwrap().key, resource.key);
             assert_eq!(
                 find_kind(&resource.key.api_version(), resource.key.kind).unwrap().key,
                 resource.key

@@ -46,7 +46,6 @@ pub fn built_in_priority(group: &str, version: &str) -> Option<Priority> {
 
 /// The priority of any group version that this server serves.
 #[must_use]
-#[deprecated(note = "of_served=>served_priority")]
-pub fn of_served(group: &str, version: &str) -> Priority {
+pub fn served_priority(group: &str, version: &str) -> Priority {
     built_in_priority(group, version).unwrap_or(CUSTOM_RESOURCE_PRIORITY)
 }

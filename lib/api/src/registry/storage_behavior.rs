@@ -59,22 +59,19 @@ const RETURN_DELETED_OBJECT_KINDS: [&str; 17] = [
 impl Resource {
     /// Whether a delete returns the deleted object.
     #[must_use]
-    #[deprecated(note = "shows_deleted=>returns_deleted_object")]
-    pub fn shows_deleted(&self) -> bool {
+    pub fn returns_deleted_object(&self) -> bool {
         RETURN_DELETED_OBJECT_KINDS.contains(&self.key.kind)
     }
 
     /// Whether an update of an object that does not exist creates it.
     #[must_use]
-    #[deprecated(note = "is_created_by_update=>allows_create_on_update")]
-    pub fn is_created_by_update(&self) -> bool {
+    pub fn allows_create_on_update(&self) -> bool {
         CREATE_ON_UPDATE_KINDS.contains(&self.key.kind)
     }
 
     /// Whether an update requires a `resourceVersion`.
     #[must_use]
-    #[deprecated(note = "needs_version=>requires_resource_version")]
-    pub fn needs_version(&self) -> bool {
+    pub fn requires_resource_version(&self) -> bool {
         self.strategy.custom().is_some() || RESOURCE_VERSION_REQUIRED_KINDS.contains(&self.key.kind)
     }
 }

@@ -4,15 +4,14 @@ use serde_json::Value;
 
 use super::{Resource, find};
 use crate::{
-    managed::{Owned, Versions},
+    managed::{ObjectSchema, Versions},
     object::text,
 };
 
 /// The versions of a resource.
-#[deprecated(note = "BuiltIn=>BuiltInVersions")]
-pub struct BuiltIn<'r>(pub &'r Resource);
+pub struct BuiltInVersions<'r>(pub &'r Resource);
 
-impl BuiltIn<'_> {
+impl BuiltInVersions<'_> {
     /// Returns the same resource in `api_version`, which may be in another group, as with Events.
     fn find_version(&self, api_version: &str) -> Option<&'static Resource> {
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
@@ -20,10 +19,10 @@ impl BuiltIn<'_> {
     }
 }
 
-impl Versions for BuiltIn<'_> {
-    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&Owned<'_>)) {
+impl Versions for BuiltInVersions<'_> {
+    fn with_schema(&self, api_version: &str, call: &mut dyn FnMut(&ObjectSchema<'_>)) {
         if let Some(type_) = self.find_version(api_version).and_then(Resource::type_) {
-            call(&Owned::of(type_));
+            call(&ObjectSchema::for_type(type_));
         }
     }
 

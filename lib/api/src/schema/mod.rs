@@ -77,29 +77,22 @@ pub struct Field {
     pub default: &'static str,
     /// Comma-separated enum values of a string, or of the items of a list or map, with `_` for
     /// spaces. Empty if unrestricted.
-    #[deprecated(note = "words=>enum_list")]
-    words: &'static str,
+    enum_list: &'static str,
     /// Protobuf field number, or a path of numbers through messages that JSON inlines. Empty if the
     /// field has none.
-    #[deprecated(note = "numbers=>protobuf_numbers")]
-    pub numbers: Vec<u32>,
+    pub protobuf_numbers: Vec<u32>,
     /// Whether the Go field is a pointer, so that zero differs from unset.
-    #[deprecated(note = "pointer=>is_pointer")]
-    pub pointer: bool,
+    pub is_pointer: bool,
     /// Whether Kubernetes serializes the scalar even if it is zero.
-    #[deprecated(note = "always=>always_serialized")]
-    pub always: bool,
+    pub always_serialized: bool,
     /// Whether the Go field is a struct held by value, which is serialized even if unset.
     pub by_value: bool,
     /// Whether Kubernetes serializes an unset list, map or struct as null.
-    #[deprecated(note = "null=>serializes_null")]
-    pub null: bool,
+    pub serializes_null: bool,
     /// Whether v1.36 drops the field because its feature gate is disabled by default.
-    #[deprecated(note = "closed=>is_gated_off")]
-    pub closed: bool,
+    pub is_gated_off: bool,
     /// Name in OpenAPI of the type behind [`Shape::Any`]; empty for other shapes.
-    #[deprecated(note = "any=>opaque_type")]
-    pub any: &'static str,
+    pub opaque_type: &'static str,
 }
 
 impl Field {
@@ -107,11 +100,10 @@ impl Field {
     /// holds either a schema or an alternative, which is a list of schemas, a boolean or a list of
     /// strings.
     #[must_use]
-    #[deprecated(note = "objects=>union_schema_type")]
-    pub fn objects(&self) -> Option<&'static Type> {
+    pub fn union_schema_type(&self) -> Option<&'static Type> {
         const SCHEMA: &str =
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
-        self.any
+        self.opaque_type
             .strip_prefix(SCHEMA)
             .filter(|alternative| !alternative.is_empty())
             .and_then(|_| find(SCHEMA))
@@ -120,12 +112,11 @@ impl Field {
     /// Returns the enum values of a string, or of the items of a list or map. Empty if
     /// unrestricted.
     #[must_use]
-    #[deprecated(note = "words=>enum_values")]
-    pub fn words(&self) -> Vec<String> {
-        if self.words.is_empty() {
+    pub fn enum_values(&self) -> Vec<String> {
+        if self.enum_list.is_empty() {
             Vec::new()
         } else {
-            self.words.split(',').map(|value| value.replace('_', " ")).collect()
+            self.enum_list.split(',').map(|value| value.replace('_', " ")).collect()
         }
     }
 
@@ -133,7 +124,7 @@ impl Field {
     /// Kubernetes always serializes.
     #[must_use]
     pub fn default_value(&self) -> Option<Value> {
-        let is_string = self.always && self.shape == Shape::Scalar(Scalar::String);
+        let is_string = self.always_serialized && self.shape == Shape::Scalar(Scalar::String);
         let empty = || if self.by_value { Some(json!({})) } else { is_string.then(|| json!("")) };
         serde_json::from_str(self.default).ok().or_else(empty)
     }
@@ -156,8 +147,7 @@ pub struct Type {
     /// Indexes into `fields`, by field name.
     field_indexes: HashMap<&'static str, usize>,
     /// Indexes of the fields that Kubernetes always serializes.
-    #[deprecated(note = "always=>always_serialized")]
-    always: Vec<usize>,
+    always_serialized: Vec<usize>,
     /// `x-kubernetes-map-type` of the type itself.
     pub map_type: &'static str,
 }
@@ -165,20 +155,18 @@ pub struct Type {
 impl Type {
     /// Returns the index of a field in `fields`, which is always below 128.
     #[must_use]
-    #[deprecated(note = "place=>field_index")]
-    pub fn place(&self, name: &str) -> Option<usize> {
+    pub fn field_index(&self, name: &str) -> Option<usize> {
         self.field_indexes.get(name).copied()
     }
 
     #[must_use]
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.place(name).map(|index| &self.fields[index])
+        self.field_index(name).map(|index| &self.fields[index])
     }
 
     /// Fields that Kubernetes always serializes.
-    #[deprecated(note = "always=>always_serialized_fields")]
-    pub fn always(&self) -> impl Iterator<Item = &Field> {
-        self.always.iter().map(|index| &self.fields[*index])
+    pub fn always_serialized_fields(&self) -> impl Iterator<Item = &Field> {
+        self.always_serialized.iter().map(|index| &self.fields[*index])
     }
 
     /// Name without the package.
@@ -220,8 +208,7 @@ pub fn type_name(group: &str, version: &str, kind: &str) -> String {
 
 /// Type of a resource's objects.
 #[must_use]
-#[deprecated(note = "of=>find_by_key")]
-pub fn of(key: &ResourceKey) -> Option<&'static Type> {
+pub fn find_by_key(key: &ResourceKey) -> Option<&'static Type> {
     find(&type_name(key.group, key.version, key.kind))
 }
 
@@ -237,7 +224,7 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
                 short_name: second.rsplit('.').next().unwrap_or(second),
                 fields: Vec::new(),
                 field_indexes: HashMap::default(),
-                always: Vec::new(),
+                always_serialized: Vec::new(),
                 map_type,
             });
         } else if let Some(owner) = types.last_mut() {
@@ -249,8 +236,9 @@ fn parse(table: &'static str) -> impl Iterator<Item = (&'static str, Type)> {
         owner.fields.shrink_to_fit();
         owner.field_indexes =
             owner.fields.iter().enumerate().map(|(index, field)| (field.name, index)).collect();
-        owner.always =
-            (0..owner.fields.len()).filter(|index| owner.fields[*index].always).collect();
+        owner.always_serialized = (0..owner.fields.len())
+            .filter(|index| owner.fields[*index].always_serialized)
+            .collect();
     }
     types.into_iter().map(|owner| (owner.name, owner))
 }
@@ -270,22 +258,22 @@ fn parse_field(
         list_keys: Vec::new(),
         map_type: "",
         default: "",
-        words: "",
-        numbers: Vec::new(),
-        pointer: false,
-        always: false,
+        enum_list: "",
+        protobuf_numbers: Vec::new(),
+        is_pointer: false,
+        always_serialized: false,
         by_value: false,
-        null: false,
-        closed: false,
-        any: shape.split_once("any:").map_or("", |(_, name)| name),
+        serializes_null: false,
+        is_gated_off: false,
+        opaque_type: shape.split_once("any:").map_or("", |(_, name)| name),
     };
     for flag in flags {
         match flag.split_once('=') {
-            None if flag == "always" => field.always = true,
-            None if flag == "closed" => field.closed = true,
-            None if flag == "gang" => field.closed = !crate::gates::gang_scheduling(),
+            None if flag == "always" => field.always_serialized = true,
+            None if flag == "closed" => field.is_gated_off = true,
+            None if flag == "gang" => field.is_gated_off = !crate::gates::gang_scheduling(),
             None if flag == "value" => field.by_value = true,
-            None if flag == "null" => field.null = true,
+            None if flag == "null" => field.serializes_null = true,
             None => field.required = true,
             Some(("key", value)) => field.merge_key = Some(value),
             Some(("patch", value)) => field.patch_strategy = value,
@@ -293,10 +281,11 @@ fn parse_field(
             Some(("keys", value)) => field.list_keys = value.split(',').collect(),
             Some(("map", value)) => field.map_type = value,
             Some(("n", value)) => {
-                field.numbers = value.split('.').filter_map(|number| number.parse().ok()).collect()
+                field.protobuf_numbers =
+                    value.split('.').filter_map(|number| number.parse().ok()).collect()
             }
-            Some(("pointer", _)) => field.pointer = true,
-            Some(("enum", value)) => field.words = value,
+            Some(("pointer", _)) => field.is_pointer = true,
+            Some(("enum", value)) => field.enum_list = value,
             Some((_, value)) => field.default = value,
         }
     }
@@ -337,7 +326,7 @@ mod tests {
     #[test]
     fn every_resource_has_a_type_and_all_references_resolve() {
         for key in resources::ALL {
-            assert!(of(key).is_some(), "{key:?}");
+            assert!(find_by_key(key).is_some(), "{key:?}");
         }
         fn check(shape: &Shape) {
             match shape {

@@ -31,8 +31,7 @@ pub struct FieldSelector {
 impl FieldSelector {
     /// Whether any term refers to a field other than name and namespace.
     #[must_use]
-    #[deprecated(note = "looks_inside=>needs_object_fields")]
-    pub fn looks_inside(&self) -> bool {
+    pub fn needs_object_fields(&self) -> bool {
         self.terms
             .iter()
             .any(|term| !matches!(term.path.as_str(), "metadata.name" | "metadata.namespace"))

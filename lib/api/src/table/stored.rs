@@ -14,7 +14,7 @@ use super::{IncludeObject, column_definitions, row};
 use crate::{
     object::{Chunk, Encoded, Parts},
     registry::Resource,
-    resources::PARTIAL_LIST,
+    resources::PARTIAL_OBJECT_METADATA_LIST,
 };
 
 /// Candidate lifetimes of a cached row in seconds, ascending. Ages are printed in seconds, minutes,
@@ -30,11 +30,9 @@ pub struct Row {
     metadata: Chunk,
     rank: i64,
     /// Validity period, in Unix seconds.
-    #[deprecated(note = "seconds=>valid_period")]
-    seconds: RangeInclusive<i64>,
+    valid_period: RangeInclusive<i64>,
     /// See [`columns_serial`].
-    #[deprecated(note = "columns=>columns_serial")]
-    columns: u32,
+    columns_serial: u32,
 }
 
 /// Returns a number that changes whenever a kind's columns do, which can happen for custom
@@ -46,8 +44,7 @@ fn columns_serial(resource: &Resource) -> u32 {
 impl Row {
     /// Builds the row of an object in its served form.
     #[must_use]
-    #[deprecated(note = "of=>new")]
-    pub fn of(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
+    pub fn new(resource: &Resource, item: &Encoded, now: Timestamp) -> Self {
         let strategy = resource.stored().strategy;
         let columns = columns_serial(resource);
         let object = match strategy.table_paths() {
@@ -69,17 +66,17 @@ impl Row {
             head: Bytes::copy_from_slice(json.strip_suffix(b"null}").unwrap_or_default()),
             metadata: Chunk::metadata(item),
             rank: strategy.row_rank(&object),
-            seconds: now.as_second()..=now.as_second() + lifetime,
-            columns,
+            valid_period: now.as_second()..=now.as_second() + lifetime,
+            columns_serial: columns,
         }
     }
 
     /// Whether the cached row is still valid: [`Row::new`] would build the same row from the same
     /// object.
     #[must_use]
-    #[deprecated(note = "is_true=>is_valid")]
-    pub fn is_true(&self, resource: &Resource, now: Timestamp) -> bool {
-        self.seconds.contains(&now.as_second()) && self.columns == columns_serial(resource)
+    pub fn is_valid(&self, resource: &Resource, now: Timestamp) -> bool {
+        self.valid_period.contains(&now.as_second())
+            && self.columns_serial == columns_serial(resource)
     }
 }
 
@@ -127,7 +124,7 @@ pub fn partial_chunks<'a>(
     let metadata = Value::from(metadata);
     let partial = partial_head(group_version);
     let head = format!(
-        r#"{{"kind":"{PARTIAL_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#
+        r#"{{"kind":"{PARTIAL_OBJECT_METADATA_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#
     );
     join_items(head, items, |chunks, item| {
         chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)]))
@@ -181,7 +178,7 @@ mod tests {
 
     #[test]
     fn tables_from_encoded_objects_match_tables_from_decoded_objects() {
-        let schemas = registry::of(&resources::FLOW_SCHEMAS).unwrap();
+        let schemas = registry::find_by_key(&resources::FLOW_SCHEMAS).unwrap();
         let named = |name: &str, rank: i64| {
             let metadata = json!({
                 "name": name,
@@ -206,7 +203,7 @@ mod tests {
             let values: Vec<_> = some.iter().map(Encoded::value).collect();
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
                 let expected = table(schemas, "v1", Map::new(), values.iter(), now, include);
-                let rows = some.iter().map(|item| (item, Arc::new(Row::of(schemas, item, now))));
+                let rows = some.iter().map(|item| (item, Arc::new(Row::new(schemas, item, now))));
                 assert_eq!(read(&table_chunks(schemas, "v1", Map::new(), rows, include)), expected);
             }
             let expected: Value =
@@ -230,7 +227,7 @@ mod tests {
                 }],
             },
         });
-        Row::of(
+        Row::new(
             pods(),
             &Encoded::from_value(&pod, 1).unwrap(),
             Timestamp::from_second(second).unwrap(),
@@ -238,14 +235,14 @@ mod tests {
     }
 
     fn pods() -> &'static Resource {
-        registry::of(&resources::PODS).unwrap()
+        registry::find_by_key(&resources::PODS).unwrap()
     }
 
     #[test]
     fn rows_of_older_objects_stay_valid_longer() {
         let day = 86_400;
         for (second, lifetime) in [(30, 0), (1200, 10), (day + 60, 120), (30 * day + 7200, 3600)] {
-            assert_eq!(pod_row(second).seconds, second..=second + lifetime);
+            assert_eq!(pod_row(second).valid_period, second..=second + lifetime);
         }
     }
 
@@ -253,7 +250,7 @@ mod tests {
         #[test]
         fn valid_cached_row_equals_a_freshly_built_row(made in prop_oneof![-5..20_000_i64, 0..1_000_000_i64], later in prop_oneof![-3..130_i64, 0..4000_i64]) {
             let row = pod_row(made);
-            if row.is_true(pods(), Timestamp::from_second(made + later).unwrap()) {
+            if row.is_valid(pods(), Timestamp::from_second(made + later).unwrap()) {
                 prop_assert_eq!(row.head, pod_row(made + later).head);
             }
         }

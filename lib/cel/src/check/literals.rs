@@ -6,7 +6,7 @@ use crate::{
     ast::{Expr, Kind, ListElement, MapEntry},
     error::Issue,
     functions::{convert, text_format},
-    regexp::compile_expression,
+    regexp::compile_regexp,
     types::Type,
     value::Value,
 };
@@ -115,9 +115,7 @@ impl<'a> LiteralChecker<'a> {
                 convert::call(function, None, std::slice::from_ref(value))
                     .is_some_and(|result| result.is_err())
             }
-            ("matches", Kind::Literal(Value::String(pattern))) => {
-                compile_expression(pattern).is_err()
-            }
+            ("matches", Kind::Literal(Value::String(pattern))) => compile_regexp(pattern).is_err(),
             ("format", Kind::List(values)) => {
                 if let Some(Kind::Literal(Value::String(template))) =
                     target.map(|target| &target.kind)

@@ -16,7 +16,7 @@ use crate::{
     error::Issue,
     parser::qualified_name,
     signatures,
-    types::{self, Type, Types},
+    types::{self, Type, TypeProvider},
     value::Value,
 };
 use assignability::{UNBOUND, is_assignable, most_general, result_type, unbound_to_dyn};
@@ -49,7 +49,7 @@ impl Checked {
 pub fn check(
     expression: &Expr,
     variables: &[(String, Type)],
-    types: &dyn Types,
+    types: &dyn TypeProvider,
 ) -> Result<Checked, Vec<Issue>> {
     let mut checker = Checker {
         scope: variables.to_vec(),
@@ -80,7 +80,7 @@ struct Checker<'a> {
     scope: Vec<(String, Type)>,
     node_types: NodeTypes,
     zeros: SumZeros,
-    types: &'a dyn Types,
+    types: &'a dyn TypeProvider,
     issues: Vec<Issue>,
 }
 
@@ -97,7 +97,7 @@ fn format_types(types: &[Type]) -> String {
 }
 
 impl Checker<'_> {
-    /// Rejects a type that is too large to traverse: each `.map(a, {a: a})` doubles its size.
+    /// Rejects a type that is too large to traverse: each `.map(a, {a})` doubles its size.
     fn limit_complexity(&mut self, offset: usize, type_: Type) -> Type {
         /// Allows the deepest list literal that the parser accepts.
         const NODES_MAX: usize = 300;
@@ -474,8 +474,9 @@ mod tests {
     fn compile(source: &str) -> Result<Type, String> {
         let mut types = TypeTable::default();
         types.insert("o", [("a".to_owned(), Type::Int)].into());
-        let environment =
-            Environment::new(Arc::new(types)).with("o", Type::object("o")).with("d", Type::Dyn);
+        let environment = Environment::new(Arc::new(types))
+            .with_variable("o", Type::object("o"))
+            .with_variable("d", Type::Dyn);
         Program::compile(source, &environment)
             .map(|program| program.type_().clone())
             .map_err(|issues| issues.to_string())

@@ -1,7 +1,7 @@
 //! Cost and result size estimates for function calls, from the sizes of their arguments. They match
 //! the estimates of cel-go and the Kubernetes libraries.
 
-use super::{Extent, LIST_CREATE_COST, NodeEstimate, Size, SizePath};
+use super::{DeclaredSize, LIST_CREATE_COST, NodeEstimate, Size, SizePath};
 use crate::types::Type;
 
 /// Cost per character of traversing a string, in tenths of a cost unit. `PATTERN_HUNDREDTHS` is the
@@ -173,7 +173,7 @@ impl NodeEstimate<'_> {
     /// Returns the declared size of a list's items, or `u64::MAX` for a computed list.
     fn size_of_items(&self) -> u64 {
         match self.path {
-            SizePath::Declared(Extent { items: Some(items), .. }) => items.size,
+            SizePath::Declared(DeclaredSize { items: Some(items), .. }) => items.size,
             _ => u64::MAX,
         }
     }

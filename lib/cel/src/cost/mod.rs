@@ -28,34 +28,30 @@ const OBJECT_CREATE_COST: u64 = 40;
 
 /// Size bounds of a value and its children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[deprecated(note = "Extent=>DeclaredSize")]
-pub struct Extent {
+pub struct DeclaredSize {
     /// Maximum number of characters, list items or map entries; 0 for types without a size.
     pub size: u64,
     /// Fields of an object, under the names that expressions use.
-    pub fields: BTreeMap<String, Extent>,
+    pub fields: BTreeMap<String, DeclaredSize>,
     /// Size bounds of a list's items or a map's values.
-    pub items: Option<Box<Extent>>,
+    pub items: Option<Box<DeclaredSize>>,
     /// Whether `items` also applies to map values that are accessed by field selection (`map.key`).
     pub has_named_items: bool,
 }
 
 /// Size bounds of an expression's variables.
 #[derive(Clone, Copy, Debug)]
-#[deprecated(note = "Sizes=>VariableSizes")]
-pub enum Sizes<'a> {
+pub enum VariableSizes<'a> {
     /// One bound for all variables. It also applies to children of computed values, which
     /// reproduces a Kubernetes quirk.
-    #[deprecated(note = "Same=>Uniform")]
-    Same(&'a Extent),
+    Uniform(&'a DeclaredSize),
     /// Each variable is bounded by the field of the same name.
-    #[deprecated(note = "Named=>PerVariable")]
-    Named(&'a Extent),
+    PerVariable(&'a DeclaredSize),
 }
 
 /// Map keys have an estimated size of zero.
-static KEY_BOUNDS: Extent =
-    Extent { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
+static KEY_BOUNDS: DeclaredSize =
+    DeclaredSize { size: 0, fields: BTreeMap::new(), items: None, has_named_items: false };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Size {
@@ -116,7 +112,7 @@ enum SizePath<'a> {
     Computed,
     /// The path has no declared size.
     Undeclared,
-    Declared(&'a Extent),
+    Declared(&'a DeclaredSize),
 }
 
 /// The estimate for a subexpression.
@@ -140,13 +136,13 @@ impl NodeEstimate<'_> {
 
 /// Estimates the worst-case cost of an expression. `types` holds the types of its subexpressions,
 /// by node address.
-pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: Sizes<'_>) -> u64 {
+pub fn estimate(expression: &Expr, types: &HashMap<usize, Type>, sizes: VariableSizes<'_>) -> u64 {
     Estimator { types, sizes, scope: Vec::new() }.estimate(expression).cost
 }
 
 struct Estimator<'a> {
     types: &'a HashMap<usize, Type>,
-    sizes: Sizes<'a>,
+    sizes: VariableSizes<'a>,
     scope: Vec<(String, NodeEstimate<'a>)>,
 }
 
@@ -159,12 +155,12 @@ impl<'a> Estimator<'a> {
     fn descend(
         &self,
         path: SizePath<'a>,
-        child: impl Fn(&'a Extent) -> Option<&'a Extent>,
+        child: impl Fn(&'a DeclaredSize) -> Option<&'a DeclaredSize>,
     ) -> SizePath<'a> {
         let bounds = match (path, self.sizes) {
             (SizePath::Undeclared, _) => return SizePath::Undeclared,
-            (SizePath::Computed, Sizes::Same(bounds)) => return SizePath::Declared(bounds),
-            (SizePath::Computed, Sizes::Named(variables)) => variables,
+            (SizePath::Computed, Sizes::Uniform(bounds)) => return SizePath::Declared(bounds),
+            (SizePath::Computed, Sizes::PerVariable(variables)) => variables,
             (SizePath::Declared(bounds), _) => bounds,
         };
         child(bounds).map_or(SizePath::Undeclared, SizePath::Declared)
@@ -219,7 +215,7 @@ impl<'a> Estimator<'a> {
                 if *optional {
                     return self.computed(expression, cost);
                 }
-                let named = |bounds: &'a Extent| {
+                let named = |bounds: &'a DeclaredSize| {
                     let item = bounds.items.as_deref().filter(|_| bounds.has_named_items);
                     bounds.fields.get(field).or(item)
                 };
@@ -319,7 +315,7 @@ impl<'a> Estimator<'a> {
             |entries| entries.is_list,
         );
         let variable = |is_key: bool| {
-            let child = |bounds: &'a Extent| match (&bounds.items, is_key) {
+            let child = |bounds: &'a DeclaredSize| match (&bounds.items, is_key) {
                 (Some(items), false) => Some(items.as_ref()),
                 // A list index has no declared size.
                 (Some(_), true) if !is_list => Some(&KEY_BOUNDS),
@@ -505,11 +501,15 @@ mod tests {
 
     #[test]
     fn cost_estimates_match_kubernetes() {
-        let text = Extent { size: 3_145_726, ..Extent::default() };
-        let list = Extent { size: 10, items: Some(Box::new(text.clone())), ..Extent::default() };
+        let text = DeclaredSize { size: 3_145_726, ..DeclaredSize::default() };
+        let list = DeclaredSize {
+            size: 10,
+            items: Some(Box::new(text.clone())),
+            ..DeclaredSize::default()
+        };
         let fields = [
             ("s", text, Type::String),
-            ("n", Extent::default(), Type::Int),
+            ("n", DeclaredSize::default(), Type::Int),
             ("l", list, Type::list(Type::String)),
         ];
         let mut types = TypeTable::default();
@@ -517,11 +517,12 @@ mod tests {
             "self",
             fields.iter().map(|(name, _, type_)| ((*name).to_owned(), type_.clone())).collect(),
         );
-        let root = Extent {
+        let root = DeclaredSize {
             fields: fields.map(|(name, bounds, _)| (name.to_owned(), bounds)).into(),
-            ..Extent::default()
+            ..DeclaredSize::default()
         };
-        let environment = Environment::new(Arc::new(types)).with("self", Type::object("self"));
+        let environment =
+            Environment::new(Arc::new(types)).with_variable("self", Type::object("self"));
         for (source, cost) in [
             ("self.n == self.n", 4),
             ("type(self.n) == int", 4),
@@ -537,11 +538,11 @@ mod tests {
             ("quantity('200M') == quantity('0.2G')", 3),
         ] {
             let program = Program::compile(source, &environment).unwrap();
-            assert_eq!(program.cost(&environment, Sizes::Same(&root)), cost, "{source}");
+            assert_eq!(program.cost(&environment, Sizes::Uniform(&root)), cost, "{source}");
         }
         // Only the type of a computed value is known, so its size is unbounded.
         let program =
             Program::compile("optional.of('a') != optional.of('b')", &environment).unwrap();
-        assert!(program.cost(&environment, Sizes::Same(&root)) > 1 << 60);
+        assert!(program.cost(&environment, Sizes::Uniform(&root)) > 1 << 60);
     }
 }

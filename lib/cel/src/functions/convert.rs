@@ -120,12 +120,12 @@ fn to_string(value: &Value) -> Result {
         | Value::Double(_)
         | Value::Timestamp(..)
         | Value::Ip(_)
-        | Value::Cidr(..) => Ok(Value::text(&value.to_string())),
-        Value::Duration(duration) => Ok(Value::text(&duration_text(*duration))),
+        | Value::Cidr(..) => Ok(Value::string(&value.to_string())),
+        Value::Duration(duration) => Ok(Value::string(&duration_text(*duration))),
         Value::Bytes(bytes) => {
             let text = std::str::from_utf8(bytes)
                 .map_err(|_| EvalError::new("invalid UTF-8 in bytes, cannot convert to string"))?;
-            Ok(Value::text(text))
+            Ok(Value::string(text))
         }
         _ => Err(EvalError::no_such_overload()),
     }

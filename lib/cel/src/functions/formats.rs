@@ -50,7 +50,7 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         ("validate", Some(Value::Format(name)), [Value::String(text)]) => {
             let problems = validate(name, text);
             let problems: Vec<Value> =
-                problems.iter().map(|problem| Value::text(problem)).collect();
+                problems.iter().map(|problem| Value::string(problem)).collect();
             Some(Ok(Value::Optional(
                 (!problems.is_empty()).then(|| Box::new(Value::list(problems))),
             )))

@@ -91,8 +91,8 @@ fn contains_all(set: &[Value], subset: &[Value]) -> bool {
 }
 
 fn join(items: &[Value], separator: &str) -> Result {
-    let texts: Option<Vec<&str>> = items.iter().map(Value::as_text).collect();
-    texts.map(|texts| Value::text(&texts.join(separator))).ok_or_else(EvalError::no_such_overload)
+    let texts: Option<Vec<&str>> = items.iter().map(Value::as_str).collect();
+    texts.map(|texts| Value::string(&texts.join(separator))).ok_or_else(EvalError::no_such_overload)
 }
 
 fn extremum(items: &[Value], expected: std::cmp::Ordering, name: &str) -> Result {

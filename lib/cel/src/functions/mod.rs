@@ -42,7 +42,7 @@ pub fn call(
         ("size", Some(value), []) | ("size", None, [value]) => return length(value),
         _ => {}
     }
-    if let Some(Value::Host(host)) = target {
+    if let Some(Value::HostValue(host)) = target {
         return host.call(function, arguments);
     }
     if let Some(result) = strings::search(function, target, arguments, patterns) {
@@ -74,7 +74,7 @@ fn cost(function: &str, values: &[&Value]) -> u64 {
     let pairwise_cost =
         |times: u64| size(0).saturating_mul(size(1)).saturating_mul(times).saturating_add(1);
     match (function, values) {
-        ("check", [Value::Host(_), ..]) => AUTHORIZATION_COST,
+        ("check", [Value::HostValue(_), ..]) => AUTHORIZATION_COST,
         ("matches" | "find" | "findAll", [_, _, ..]) => {
             traversal_cost(size(0) + 1).saturating_mul(pattern_cost(size(1)))
         }

@@ -136,19 +136,19 @@ fn cidr(function: &str, address: IpAddr, length: u8, arguments: &[Value]) -> Opt
 
 fn url_method(function: &str, url: &Url) -> Option<Value> {
     Some(match function {
-        "getScheme" => Value::text(url.scheme()),
-        "getHost" => Value::text(url.host()),
-        "getHostname" => Value::text(url.hostname()),
-        "getPort" => Value::text(url.port()),
-        "getEscapedPath" => Value::text(url.path()),
+        "getScheme" => Value::string(url.scheme()),
+        "getHost" => Value::string(url.host()),
+        "getHostname" => Value::string(url.hostname()),
+        "getPort" => Value::string(url.port()),
+        "getEscapedPath" => Value::string(url.path()),
         "getQuery" => {
             let values = |values: Vec<String>| {
-                Value::list(values.iter().map(|value| Value::text(value)).collect())
+                Value::list(values.iter().map(|value| Value::string(value)).collect())
             };
             Value::map(
                 url.query()
                     .into_iter()
-                    .map(|(name, all)| (Key::text(&name), values(all)))
+                    .map(|(name, all)| (Key::string(&name), values(all)))
                     .collect(),
             )
         }

@@ -32,10 +32,10 @@ pub fn search(
     };
     Some(Ok(match function {
         "matches" => Value::Bool(regex.is_match(text)),
-        "find" => Value::text(regex.find(text, 1).first().copied().unwrap_or_default()),
+        "find" => Value::string(regex.find_all(text, 1).first().copied().unwrap_or_default()),
         _ => {
             let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-            Value::list(regex.find(text, limit).into_iter().map(Value::text).collect())
+            Value::list(regex.find_all(text, limit).into_iter().map(Value::string).collect())
         }
     }))
 }
@@ -43,10 +43,10 @@ pub fn search(
 /// Calls a string function that takes no regular expression. Returns `None` if no overload matches.
 pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Option<Result> {
     if let (None, "strings.quote", [Value::String(text)]) = (target, function, arguments) {
-        return Some(Ok(Value::text(&format!("{text:?}"))));
+        return Some(Ok(Value::string(&format!("{text:?}"))));
     }
     if let (None, "jsonpatch.escapeKey", [Value::String(text)]) = (target, function, arguments) {
-        return Some(Ok(Value::text(&text.replace('~', "~0").replace('/', "~1"))));
+        return Some(Ok(Value::string(&text.replace('~', "~0").replace('/', "~1"))));
     }
     let Some(Value::String(text)) = target else { return None };
     Some(match (function, arguments) {
@@ -55,9 +55,9 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
             Ok(Value::Bool(text.starts_with(needle.as_ref())))
         }
         ("endsWith", [Value::String(needle)]) => Ok(Value::Bool(text.ends_with(needle.as_ref()))),
-        ("lowerAscii", []) => Ok(Value::text(&text.to_ascii_lowercase())),
-        ("upperAscii", []) => Ok(Value::text(&text.to_ascii_uppercase())),
-        ("trim", []) => Ok(Value::text(text.trim())),
+        ("lowerAscii", []) => Ok(Value::string(&text.to_ascii_lowercase())),
+        ("upperAscii", []) => Ok(Value::string(&text.to_ascii_uppercase())),
+        ("trim", []) => Ok(Value::string(text.trim())),
         ("charAt", [Value::Int(index)]) => char_at(text, *index),
         ("indexOf", [Value::String(needle)]) => Ok(index_of(text, needle, 0)),
         ("indexOf", [Value::String(needle), Value::Int(from)]) => {
@@ -70,12 +70,12 @@ pub fn call(function: &str, target: Option<&Value>, arguments: &[Value]) -> Opti
         ("substring", [Value::Int(from)]) => substring(text, *from, text.chars().count() as i64),
         ("substring", [Value::Int(from), Value::Int(to)]) => substring(text, *from, *to),
         ("replace", [Value::String(old), Value::String(new)]) => {
-            Ok(Value::text(&text.replace(old.as_ref(), new)))
+            Ok(Value::string(&text.replace(old.as_ref(), new)))
         }
         ("replace", [Value::String(old), Value::String(new), Value::Int(limit)]) => {
             Ok(match usize::try_from(*limit) {
-                Ok(limit) => Value::text(&text.replacen(old.as_ref(), new, limit)),
-                Err(_) => Value::text(&text.replace(old.as_ref(), new)),
+                Ok(limit) => Value::string(&text.replacen(old.as_ref(), new, limit)),
+                Err(_) => Value::string(&text.replace(old.as_ref(), new)),
             })
         }
         ("split", [Value::String(separator)]) => Ok(split(text, separator, -1)),
@@ -101,7 +101,7 @@ fn checked_index(text: &str, index: i64) -> std::result::Result<usize, EvalError
 
 fn char_at(text: &str, index: i64) -> Result {
     let index = checked_index(text, index)?;
-    Ok(Value::text(&text.chars().nth(index).map(String::from).unwrap_or_default()))
+    Ok(Value::string(&text.chars().nth(index).map(String::from).unwrap_or_default()))
 }
 
 /// Converts a character index to a byte offset, clamped to the end of the string.
@@ -144,7 +144,7 @@ fn substring(text: &str, from: i64, to: i64) -> Result {
     if start > end {
         return Err(EvalError::new(format!("invalid substring range. start: {from}, end: {to}")));
     }
-    Ok(Value::text(&text.chars().skip(start).take(end - start).collect::<String>()))
+    Ok(Value::string(&text.chars().skip(start).take(end - start).collect::<String>()))
 }
 
 fn split(text: &str, separator: &str, limit: i64) -> Value {
@@ -153,10 +153,10 @@ fn split(text: &str, separator: &str, limit: i64) -> Value {
         limit if separator.is_empty() => {
             split_chars(text, usize::try_from(limit).unwrap_or(usize::MAX))
         }
-        limit if limit < 0 => text.split(separator).map(Value::text).collect(),
+        limit if limit < 0 => text.split(separator).map(Value::string).collect(),
         limit => text
             .splitn(usize::try_from(limit).unwrap_or(usize::MAX), separator)
-            .map(Value::text)
+            .map(Value::string)
             .collect(),
     };
     Value::list(parts)
@@ -166,6 +166,6 @@ fn split(text: &str, separator: &str, limit: i64) -> Value {
 fn split_chars(text: &str, limit: usize) -> Vec<Value> {
     let end = byte_offset(text, limit.saturating_sub(1));
     let characters =
-        text[..end].chars().map(|character| Value::text(character.encode_utf8(&mut [0; 4])));
-    characters.chain((end < text.len()).then(|| Value::text(&text[end..]))).collect()
+        text[..end].chars().map(|character| Value::string(character.encode_utf8(&mut [0; 4])));
+    characters.chain((end < text.len()).then(|| Value::string(&text[end..]))).collect()
 }

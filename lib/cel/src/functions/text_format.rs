@@ -152,7 +152,7 @@ pub fn format(template: &str, values: &[Value]) -> Result {
         })?;
         text.push_str(&formatted);
     }
-    Ok(Value::text(&text))
+    Ok(Value::string(&text))
 }
 
 fn format_clause(clause: Clause, value: &Value) -> Option<String> {

@@ -68,7 +68,7 @@ fn parse_zone(text: &str) -> Option<TimeZone> {
 /// Parses a timestamp with an offset, or a date as midnight UTC.
 #[must_use]
 pub fn parse(text: &str) -> Option<Value> {
-    let midnight = || Some(Instant::at(text.parse::<Date>().ok()?.at(0, 0, 0, 0)));
+    let midnight = || Some(Instant::from_utc(text.parse::<Date>().ok()?.at(0, 0, 0, 0)));
     parse_rfc3339(text).or_else(|| midnight().map(|time| Value::Timestamp(time, Offset::UTC)))
 }
 
@@ -109,8 +109,7 @@ const UNITS: [(&[&str], &str, i64); 8] = [
 /// Parses a field with `format: duration`: a Go duration, or numbers with spelled-out units, such
 /// as `3 days`.
 #[must_use]
-#[deprecated(note = "parse_duration_in_words=>parse_duration_with_unit_names")]
-pub fn parse_duration_in_words(text: &str) -> Option<SignedDuration> {
+pub fn parse_duration_with_unit_names(text: &str) -> Option<SignedDuration> {
     if let Some(duration) = parse_duration(text) {
         return Some(duration);
     }
@@ -149,13 +148,13 @@ mod tests {
         for (text, hours) in [("3 days", 72), ("1h", 1), ("1 week and 2 Hours", 170), ("60min", 1)]
         {
             assert_eq!(
-                parse_duration_in_words(text),
+                parse_duration_with_unit_names(text),
                 Some(SignedDuration::from_hours(hours)),
                 "{text}"
             );
         }
         for text in ["", "days", "3", "3 moons", "99999999999 weeks"] {
-            assert_eq!(parse_duration_in_words(text), None, "{text}");
+            assert_eq!(parse_duration_with_unit_names(text), None, "{text}");
         }
     }
 }

@@ -60,9 +60,13 @@ fn quantity_method(function: &str, quantity: Quantity, arguments: &[Value]) -> O
             .ok_or_else(|| EvalError::new("cannot convert value to integer")),
         ("asApproximateFloat", []) => Ok(Value::Double(quantity.to_f64())),
         ("add", [Value::Quantity(other)]) => checked(quantity.checked_add(other.quantity)),
-        ("add", [Value::Int(other)]) => checked(quantity.checked_add(Quantity::from_whole(*other))),
+        ("add", [Value::Int(other)]) => {
+            checked(quantity.checked_add(Quantity::from_integer(*other)))
+        }
         ("sub", [Value::Quantity(other)]) => checked(quantity.checked_sub(other.quantity)),
-        ("sub", [Value::Int(other)]) => checked(quantity.checked_sub(Quantity::from_whole(*other))),
+        ("sub", [Value::Int(other)]) => {
+            checked(quantity.checked_sub(Quantity::from_integer(*other)))
+        }
         ("isGreaterThan", [Value::Quantity(other)]) => Ok(Value::Bool(quantity > other.quantity)),
         ("isLessThan", [Value::Quantity(other)]) => Ok(Value::Bool(quantity < other.quantity)),
         ("compareTo", [Value::Quantity(other)]) => {

@@ -65,7 +65,7 @@ async fn changes_of_routes_and_endpoints_fail_no_request() {
     for round in 0..200 {
         let update = shard("main", json!({ "routes": forward_all() }), &[endpoints[round % 2]]);
         client.write_all(GET.as_bytes()).await.unwrap();
-        proxy.apply(Update { is_complete: round % 3 == 1, ..update }).await;
+        proxy.apply(Update { is_full_sync: round % 3 == 1, ..update }).await;
         assert!(read_head(&mut client).await.starts_with("HTTP/1.1 200"));
     }
 }

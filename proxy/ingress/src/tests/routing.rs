@@ -60,7 +60,7 @@ async fn older_shard_wins_until_it_is_removed() {
     proxy.check("GET a /", "", "HTTP/1.1 210").await;
     proxy.apply(shard("c", Value::Null, &[])).await;
     proxy.check("GET a /", "", "HTTP/1.1 211").await;
-    proxy.apply(Update { is_complete: true, ..Update::default() }).await;
+    proxy.apply(Update { is_full_sync: true, ..Update::default() }).await;
     proxy.check("GET a /", "", "HTTP/1.1 404").await;
 }
 

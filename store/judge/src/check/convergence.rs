@@ -6,8 +6,7 @@ use kontiki_proto::etcdserverpb as pb;
 /// Returns the members' common revision, if all members are at the same revision and it is at least
 /// `acknowledged`, the highest revision returned to a client. A member that is down has `None` in
 /// `revisions`.
-#[deprecated(note = "agreed=>converged_revision")]
-pub fn agreed(revisions: &[Option<i64>], acknowledged: i64) -> Option<i64> {
+pub fn converged_revision(revisions: &[Option<i64>], acknowledged: i64) -> Option<i64> {
     let highest = revisions.iter().flatten().copied().max().unwrap_or(1).max(acknowledged);
     revisions.iter().all(|revision| *revision == Some(highest)).then_some(highest)
 }
@@ -15,11 +14,13 @@ pub fn agreed(revisions: &[Option<i64>], acknowledged: i64) -> Option<i64> {
 /// The revision at which hashes can be compared: all members hashed it with the same compact
 /// revision, and it is at least `acknowledged`. Members apply writes and compactions at different
 /// times, and a compaction changes the hash but not the revision.
-#[deprecated(note = "comparable=>comparable_revision")]
-pub fn comparable(hashes: &[Option<pb::HashKvResponse>], acknowledged: i64) -> Option<i64> {
+pub fn comparable_revision(
+    hashes: &[Option<pb::HashKvResponse>],
+    acknowledged: i64,
+) -> Option<i64> {
     let revisions: Vec<_> =
         hashes.iter().map(|response| Some(response.as_ref()?.hash_revision)).collect();
-    agreed(&revisions, acknowledged)
+    converged_revision(&revisions, acknowledged)
         .filter(|_| all_equal(hashes, |response| response.compact_revision))
 }
 

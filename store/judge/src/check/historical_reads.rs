@@ -13,24 +13,22 @@ use crate::history::{Entry, Key};
 pub struct HistoricalRead {
     pub revision: i64,
     /// The keys returned; `None` if the read was rejected as compacted.
-    #[deprecated(note = "found=>entries")]
-    pub found: Option<BTreeMap<Key, Entry>>,
+    pub entries: Option<BTreeMap<Key, Entry>>,
 }
 
 /// The historical reads and compactions of a run.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Past=>ReadHistory")]
-pub struct Past {
+pub struct ReadHistory {
     pub reads: Vec<HistoricalRead>,
     /// The highest revision in any compaction request, acknowledged or not.
     pub compacted: i64,
 }
 
 /// Checks all reads against the known state at each revision.
-pub fn check(history: &Past, states: &States) -> Result<()> {
+pub fn check(history: &ReadHistory, states: &States) -> Result<()> {
     for read in &history.reads {
         let revision = read.revision;
-        match &read.found {
+        match &read.entries {
             None if revision >= history.compacted => {
                 bail!(
                     "past: revision {revision} was rejected, but revisions from {} on are not \

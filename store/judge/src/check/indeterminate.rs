@@ -17,10 +17,9 @@ use crate::history::{Key, Operation, Outcome, Step, Value};
 
 /// Returns the history with each indeterminate request either given a response or dropped.
 /// `event_history` must have no gaps and cover the revision of every response.
-#[deprecated(note = "settle=>resolve")]
-pub fn settle(history: &[Operation], event_history: &EventHistory) -> Result<Vec<Operation>> {
+pub fn resolve(history: &[Operation], event_history: &EventHistory) -> Result<Vec<Operation>> {
     let (mut resolved, mut unresolved): (Vec<_>, Vec<_>) =
-        history.iter().cloned().partition(|operation| operation.end.is_some());
+        history.iter().cloned().partition(|operation| operation.completion.is_some());
     let writers: BTreeMap<i64, &Operation> = history
         .iter()
         .filter_map(|operation| Some((written_revision(operation)?, operation)))
@@ -61,7 +60,7 @@ pub fn settle(history: &[Operation], event_history: &EventHistory) -> Result<Vec
             resolved.push(Operation {
                 call,
                 invoked_at: invoked_at.max(last_invocation),
-                end: Some((u64::MAX, response)),
+                completion: Some((u64::MAX, response)),
             });
         }
         model = expected;
@@ -71,7 +70,7 @@ pub fn settle(history: &[Operation], event_history: &EventHistory) -> Result<Vec
 
 /// The revision that a request created, according to its response.
 fn written_revision(operation: &Operation) -> Option<i64> {
-    let (_, response) = operation.end.as_ref()?;
+    let (_, response) = operation.completion.as_ref()?;
     response
         .outcomes
         .iter()
@@ -127,10 +126,10 @@ mod tests {
     impl Scenario {
         fn send_without_response(&mut self, call: Call) {
             self.clock += 2;
-            self.history.push(Operation { call, invoked_at: self.clock, end: None });
+            self.history.push(Operation { call, invoked_at: self.clock, completion: None });
         }
 
-        fn execute(&mut self, call: &Call) -> crate::history::Answer {
+        fn execute(&mut self, call: &Call) -> crate::history::CallResponse {
             let previous = self.model.entries.get(&0).copied();
             let response = self.model.run(call);
             let event = Event {
@@ -147,11 +146,11 @@ mod tests {
         fn send_with_response(&mut self, call: Call) {
             self.clock += 2;
             let end = Some((self.clock + 1, self.execute(&call)));
-            self.history.push(Operation { call, invoked_at: self.clock, end });
+            self.history.push(Operation { call, invoked_at: self.clock, completion: end });
         }
 
         fn check(&self) -> Result<(), String> {
-            settle(&self.history, &self.event_history)
+            resolve(&self.history, &self.event_history)
                 .and_then(|history| linearizability::check(&history))
                 .map_err(|error| error.to_string())
         }

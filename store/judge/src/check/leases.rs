@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Result, bail};
 
-use super::watch::Watched;
+use super::watch::WatchLog;
 use crate::history::Key;
 
 /// A lease with one key.
@@ -20,7 +20,7 @@ pub struct Lease {
 }
 
 /// Checks that no watcher saw a leased key deleted before its TTL had elapsed.
-pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[Watched]) -> Result<()> {
+pub fn check(leases: &BTreeMap<Key, Lease>, watched: &[WatchLog]) -> Result<()> {
     for message in watched.iter().flat_map(|watched| &watched.messages) {
         for event in message.events.iter().filter(|event| event.entry.is_none()) {
             let Some(lease) = leases.get(&event.key).filter(|lease| !lease.revoked) else {

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, HashSet};
 use anyhow::{Result, bail};
 
 use super::model::Model;
-use crate::history::{Answer, Operation, Step};
+use crate::history::{CallResponse, Operation, Step};
 
 /// Searches for a linearization. The error describes where the search got stuck.
 pub fn check(history: &[Operation]) -> Result<()> {
@@ -63,7 +63,7 @@ enum Candidate {
 }
 
 struct Search<'a> {
-    completed: Vec<(&'a Operation, u64, &'a Answer)>,
+    completed: Vec<(&'a Operation, u64, &'a CallResponse)>,
     /// For each index, the lowest revision in any response from that index on.
     min_revisions: Vec<i64>,
     indeterminate: Vec<&'a Operation>,
@@ -75,7 +75,7 @@ impl<'a> Search<'a> {
         let mut completed = Vec::new();
         let mut indeterminate = Vec::new();
         for operation in history {
-            match &operation.end {
+            match &operation.completion {
                 Some((end, response)) => completed.push((operation, *end, response)),
                 // A read without a response constrains nothing.
                 None if operation

@@ -12,15 +12,15 @@ pub mod watch;
 
 use anyhow::Result;
 
-use self::historical_reads::Past;
-use self::watch::{EventHistory, Watched};
+use self::historical_reads::ReadHistory;
+use self::watch::{EventHistory, WatchLog};
 
 /// Checks the all-key and single-key watchers individually and against each other, then checks the
 /// historical reads against them. Returns the merged event history.
 pub fn check_watches(
-    range_watchers: &[Watched],
-    key_watchers: &[Watched],
-    reads: &Past,
+    range_watchers: &[WatchLog],
+    key_watchers: &[WatchLog],
+    reads: &ReadHistory,
 ) -> Result<EventHistory> {
     let observed = range_watchers.iter().map(watch::check).collect::<Result<Vec<_>, _>>()?;
     let event_history = watch::merge(&observed);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::history::{Answer, Call, Entry, Key, Outcome, Step};
+use crate::history::{Call, CallResponse, Entry, Key, Outcome, Step};
 
 /// The state of the store: all keys and the current revision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -21,7 +21,7 @@ impl Default for Model {
 
 impl Model {
     /// Executes a request atomically, creating at most one revision.
-    pub fn run(&mut self, call: &Call) -> Answer {
+    pub fn run(&mut self, call: &Call) -> CallResponse {
         let mod_revision = |key: &Key| self.entries.get(key).map_or(0, |entry| entry.mod_revision);
         let succeeded = call.compares.iter().all(|(key, revision)| mod_revision(key) == *revision);
         let steps = if succeeded { &call.success } else { &call.failure };
@@ -30,7 +30,7 @@ impl Model {
         let outcomes =
             steps.iter().map(|step| self.step(step, next_revision, &mut changed)).collect();
         self.revision += i64::from(changed);
-        Answer { revision: self.revision, succeeded, outcomes }
+        CallResponse { revision: self.revision, succeeded, outcomes }
     }
 
     fn step(&mut self, step: &Step, next_revision: i64, changed: &mut bool) -> Outcome {

@@ -37,13 +37,11 @@ pub struct Message {
 
 /// The messages that one watcher received.
 #[derive(Clone, Debug, Default)]
-#[deprecated(note = "Watched=>WatchLog")]
-pub struct Watched {
+pub struct WatchLog {
     /// Identifies the watcher in error messages.
     pub name: String,
     /// The start revision.
-    #[deprecated(note = "from=>start_revision")]
-    pub from: i64,
+    pub start_revision: i64,
     /// All messages, across connections, members and restarts.
     pub messages: Vec<Message>,
 }
@@ -69,13 +67,13 @@ impl Observed {
 pub type States = BTreeMap<i64, Option<BTreeMap<Key, Entry>>>;
 
 /// Checks one watcher in isolation and returns the history that it observed.
-pub fn check(watched: &Watched) -> Result<Observed> {
+pub fn check(watched: &WatchLog) -> Result<Observed> {
     let violation = |problem: &str, revision: i64| {
         Err(anyhow!("watch: {} {problem} at revision {revision}", watched.name))
     };
     let mut result = Observed::default();
-    let mut last = watched.from - 1;
-    let mut last_revision = watched.from - 1;
+    let mut last = watched.start_revision - 1;
+    let mut last_revision = watched.start_revision - 1;
     for message in &watched.messages {
         if message.compacted {
             if message.revision <= last_revision {
@@ -140,14 +138,14 @@ fn events_match(received: &[Event], expected: &[Event], compacted: i64) -> bool 
 /// Checks that a watcher received exactly the events in `event_history`, up to its last revision.
 /// `compacted` is the highest revision in any compaction request.
 pub fn check_against(
-    watched: &Watched,
+    watched: &WatchLog,
     observed: &Observed,
     event_history: &EventHistory,
     compacted: i64,
 ) -> Result<()> {
     let last_revision = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in event_history
-        .range(watched.from..=last_revision.max(watched.from))
+        .range(watched.start_revision..=last_revision.max(watched.start_revision))
         .filter(|(revision, _)| **revision <= last_revision)
     {
         match observed.events.get(revision) {
@@ -172,7 +170,7 @@ pub fn check_against(
 
 /// Checks that a watcher of [`ONE_KEY`] received exactly that key's events, up to its last
 /// revision.
-pub fn check_one_key(watched: &Watched, event_history: &EventHistory) -> Result<()> {
+pub fn check_one_key(watched: &WatchLog, event_history: &EventHistory) -> Result<()> {
     let observed = check(watched)?;
     let last_revision = watched.messages.iter().map(|message| message.revision).max().unwrap_or(0);
     for (revision, events) in

@@ -12,7 +12,7 @@ use crate::{changes::three_way::Patch, object::items};
 /// `manager`, or `None` if there is nothing to transfer.
 pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
     meta::annotation(object, LAST_APPLIED)?;
-    let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
+    let annotation = FieldSet::from_paths(&[&["metadata", "annotations", LAST_APPLIED]]);
     let mut entries = meta::get(object, "managedFields")?.as_array()?.clone();
     let fields = |entry: &Value| FieldSet::decode(&entry["fieldsV1"]).unwrap_or_default();
     let is_server_side = |entry: &Value| {
@@ -42,7 +42,7 @@ pub fn patch(object: &Value, manager: &str) -> Option<Patch> {
 /// Predicts the result of the server-side apply that follows [`patch`]. That apply removes the
 /// fields that only the client-side manager owns.
 pub fn without_dropped_fields(object: &Value) -> Value {
-    let annotation = FieldSet::of(&[&["metadata", "annotations", LAST_APPLIED]]);
+    let annotation = FieldSet::from_paths(&[&["metadata", "annotations", LAST_APPLIED]]);
     let mut dropped = FieldSet::default();
     let mut kept = annotation.clone();
     for entry in items(&object["metadata"]["managedFields"]) {

@@ -163,7 +163,7 @@ impl Stack {
         let auxiliary = self.list(AUXILIARY_RESOURCES).await?;
         let claims = self.list(&[PERSISTENT_VOLUME_CLAIMS]).await?;
         if workloads.is_empty() && auxiliary.is_empty() && claims.is_empty() {
-            output::no_resources(&self.session.namespace);
+            output::print_no_resources(&self.session.namespace);
         }
         self.delete(&workloads).await?;
         self.delete(&auxiliary).await?;

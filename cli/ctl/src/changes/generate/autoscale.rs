@@ -47,7 +47,7 @@ fn parse_metric(resource: &str, unit: &str, text: &str) -> Result<Value> {
         None => {
             json!({
                 "type": "AverageValue",
-                "averageValue": quantity::canonical(&format!("{text}{unit}"))?,
+                "averageValue": quantity::to_canonical_string(&format!("{text}{unit}"))?,
             })
         }
     };

@@ -75,7 +75,7 @@ impl Arguments {
             ..Default::default()
         };
         let response = session.client.create(request).await.context("failed to create token")?;
-        output::warnings(&response.warnings);
+        output::print_warnings(&response.warnings);
         let issued = object::decode(response.object.as_ref())?;
         if let Some(printer) = flags.output.printer()? {
             return printer.print(&issued);

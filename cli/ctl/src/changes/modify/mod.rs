@@ -38,7 +38,7 @@ impl Update<'_> {
     ) -> Result<ExitCode> {
         let mut reporter = self.flags.reporter(session)?;
         if objects.is_empty() && errors.is_empty() {
-            output::no_resources("");
+            output::print_no_resources("");
         }
         for object in objects {
             match Box::pin(self.update(session, object)).await {

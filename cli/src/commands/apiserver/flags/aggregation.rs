@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Duration, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -26,7 +26,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "enable-aggregator-routing",
         Bool,
         "false",
-        Satisfied("requests always go directly to endpoints"),
+        Accepted("requests always go directly to endpoints"),
         "Route aggregated requests to endpoint IPs instead of the cluster IP",
     ),
     flag(
@@ -68,21 +68,21 @@ pub(super) const FLAGS: &[Flag] = &[
         "coordinated-leadership-lease-duration",
         Duration,
         "15s",
-        Satisfied("leader election is not coordinated"),
+        Accepted("leader election is not coordinated"),
         "Lease duration for coordinated leader election",
     ),
     flag(
         "coordinated-leadership-renew-deadline",
         Duration,
         "10s",
-        Satisfied("leader election is not coordinated"),
+        Accepted("leader election is not coordinated"),
         "Renew deadline for coordinated leader election",
     ),
     flag(
         "coordinated-leadership-retry-period",
         Duration,
         "2s",
-        Satisfied("leader election is not coordinated"),
+        Accepted("leader election is not coordinated"),
         "Retry period for coordinated leader election",
     ),
 ];

@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Duration, Integer},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -55,14 +55,14 @@ pub(super) const FLAGS: &[Flag] = &[
         "livez-grace-period",
         Duration,
         "0s",
-        Satisfied("/livez succeeds from the start"),
+        Accepted("/livez succeeds from the start"),
         "Startup grace period of /livez",
     ),
     flag(
         "storage-initialization-timeout",
         Duration,
         "1m0s",
-        Satisfied("the server is ready once its caches have synced"),
+        Accepted("the server is ready once its caches have synced"),
         "Timeout for storage initialization",
     ),
     flag(

@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Duration, Integer, List, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -61,15 +61,15 @@ pub(super) const FLAGS: &[Flag] = &[
         "kubelet-timeout",
         Duration,
         "5s",
-        Satisfied("the timeout is 5 seconds"),
+        Accepted("the timeout is 5 seconds"),
         "Timeout for kubelet operations",
     ),
-    flag("kubelet-port", Integer, "10250", Satisfied("each Node reports its port"), "Kubelet port"),
+    flag("kubelet-port", Integer, "10250", Accepted("each Node reports its port"), "Kubelet port"),
     flag(
         "kubelet-read-only-port",
         Integer,
         "10255",
-        Satisfied("it is never used"),
+        Accepted("it is never used"),
         "Kubelet read-only port, without TLS",
     ),
     flag(
@@ -83,7 +83,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "apiserver-count",
         Integer,
         "1",
-        Satisfied("running API servers are counted automatically"),
+        Accepted("running API servers are counted automatically"),
         "Number of API servers",
     ),
 ];

@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Integer, List, OneOf, SemicolonList, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -43,7 +43,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Honoured,
         "TLS 1.2 cipher suites; suites other than ECDHE with AEAD are ignored",
     ),
-    flag("tls-curve-preferences", List, "", Satisfied(SECURE_TLS), "Preferred key exchange curves"),
+    flag("tls-curve-preferences", List, "", Accepted(SECURE_TLS), "Preferred key exchange curves"),
     flag(
         "tls-min-version",
         OneOf(TLS_VERSIONS),
@@ -69,7 +69,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "http2-max-streams-per-connection",
         Integer,
         "0",
-        Satisfied("the limit is 1000 per connection"),
+        Accepted("the limit is 1000 per connection"),
         "Maximum streams per HTTP/2 connection",
     ),
     flag(
@@ -83,7 +83,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "permit-address-sharing",
         Bool,
         "false",
-        Satisfied("SO_REUSEADDR is always set"),
+        Accepted("SO_REUSEADDR is always set"),
         "Set SO_REUSEADDR on the listener, to bind to addresses in TIME_WAIT",
     ),
     flag(

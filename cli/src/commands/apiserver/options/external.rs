@@ -38,7 +38,8 @@ impl OptionsBuilder<'_> {
     /// Parses the origins allowed by CORS.
     pub(super) fn origins(&mut self) -> Origins {
         const FLAG: &str = "cors-allowed-origins";
-        self.ok_or_record(Origins::matching(&self.settings.list(FLAG)), FLAG).unwrap_or_default()
+        self.ok_or_record(Origins::from_patterns(&self.settings.list(FLAG)), FLAG)
+            .unwrap_or_default()
     }
 
     /// Returns the value of the HSTS header, or `None` if no directives are set.

@@ -1,7 +1,7 @@
 //! Tests of the conversion from flags to options, and of the flags that are rejected.
 
 #![allow(clippy::unwrap_used)]
-use kontiki_apiserver::admission::Tolerated;
+use kontiki_apiserver::admission::TolerationSeconds;
 
 use super::*;
 
@@ -52,8 +52,8 @@ fn kubeadm_flags_are_converted_to_options() {
         (options.listen.address, options.advertise),
         ("0.0.0.0:6443".parse().unwrap(), "10.0.0.1:6443".parse().unwrap())
     );
-    assert_eq!(options.service_networks.first.address(1).to_string(), "10.96.0.1");
-    let Signing::Local { key, others: verification_keys } = options.signing else {
+    assert_eq!(options.service_networks.primary.address(1).to_string(), "10.96.0.1");
+    let Signing::Local { key, verification_keys } = options.signing else {
         panic!("this server has the key")
     };
     assert_eq!(
@@ -64,8 +64,8 @@ fn kubeadm_flags_are_converted_to_options() {
     assert!(options.kubelet_ca.is_none() && options.audit.is_none());
     assert_eq!(options.settings.anonymous, Anonymous::Everywhere);
     assert_eq!(options.settings.requests_max, 600);
-    assert_eq!(options.settings.kubelet_addresses, ["InternalIP", "ExternalIP", "Hostname"]);
-    assert!(options.settings.authorities.rules().nodes);
+    assert_eq!(options.settings.kubelet_address_types, ["InternalIP", "ExternalIP", "Hostname"]);
+    assert!(options.settings.authorization.built_in_authorizers().node);
 }
 
 #[test]
@@ -75,7 +75,15 @@ fn rbac_only_mode_disables_the_node_authorizer() {
     let settings =
         Settings::new(&crate::commands::apiserver::flags::TABLE, &arguments, &Default::default())
             .unwrap();
-    assert!(!from_settings(&settings).unwrap().server.settings.authorities.rules().nodes);
+    assert!(
+        !from_settings(&settings)
+            .unwrap()
+            .server
+            .settings
+            .authorization
+            .built_in_authorizers()
+            .node
+    );
 }
 
 #[test]
@@ -106,7 +114,7 @@ fn non_default_flag_values_are_applied() {
         (Anonymous::Nowhere, Duration::from_secs(7200))
     );
     assert_eq!(
-        (options.settings.plugins_off, options.settings.compaction_interval),
+        (options.settings.disabled_plugins, options.settings.compaction_interval),
         (vec!["PodSecurity".to_owned()], Duration::ZERO)
     );
     assert_eq!(options.settings.cipher_suites, ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"]);
@@ -122,8 +130,8 @@ fn non_default_flag_values_are_applied() {
         expected.map(|(file, key, names)| (Path::new(file), Path::new(key), names.to_owned()))
     );
     assert_eq!(
-        options.settings.admission.failing_nodes,
-        Tolerated { not_ready: 300, unreachable: 20 }
+        options.settings.admission.default_toleration_seconds,
+        TolerationSeconds { not_ready: 300, unreachable: 20 }
     );
     let log_file = options.audit.unwrap().log_file.unwrap();
     assert_eq!((log_file.path.as_path(), log_file.bytes_max), (Path::new("/dev/stdout"), 0));
@@ -141,13 +149,13 @@ fn external_hostname_sets_external_address_and_default_jwks_uri() {
             .server
             .settings;
         assert_eq!(settings.external_address, address);
-        assert_eq!(settings.keys_uri, format!("https://{address}/openid/v1/jwks"));
+        assert_eq!(settings.jwks_uri, format!("https://{address}/openid/v1/jwks"));
     }
     let both = parse_with_kubeadm_flags(&[
         "--external-hostname=a.example",
         "--service-account-jwks-uri=https://b/keys",
     ]);
-    assert_eq!(both.unwrap().server.settings.keys_uri, "https://b/keys");
+    assert_eq!(both.unwrap().server.settings.jwks_uri, "https://b/keys");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Duration, OneOf, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -67,28 +67,28 @@ pub(super) const FLAGS: &[Flag] = &[
         "discovery-dial-timeout",
         Duration,
         "2s",
-        Satisfied(ALWAYS_RETRIED),
+        Accepted(ALWAYS_RETRIED),
         "Discovery dial timeout",
     ),
     flag(
         "discovery-request-timeout",
         Duration,
         "5s",
-        Satisfied(ALWAYS_RETRIED),
+        Accepted(ALWAYS_RETRIED),
         "Discovery request timeout",
     ),
     flag(
         "discovery-keepalive-time",
         Duration,
         "2s",
-        Satisfied(ALWAYS_RETRIED),
+        Accepted(ALWAYS_RETRIED),
         "Discovery keep-alive time",
     ),
     flag(
         "discovery-keepalive-timeout",
         Duration,
         "6s",
-        Satisfied(ALWAYS_RETRIED),
+        Accepted(ALWAYS_RETRIED),
         "Discovery keep-alive timeout",
     ),
     flag(
@@ -147,7 +147,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "discovery-fallback",
         OneOf(&["exit", "proxy"]),
         "proxy",
-        Satisfied(V3_DISCOVERY_ONLY),
+        Accepted(V3_DISCOVERY_ONLY),
         "Behaviour when discovery fails",
     ),
     flag("discovery-proxy", Text, "", Refused(V3_DISCOVERY_ONLY), "HTTP proxy for v2 discovery"),

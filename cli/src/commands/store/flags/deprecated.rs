@@ -4,7 +4,7 @@ use super::{FLAGS, member::NO_BBOLT};
 use crate::flags::{
     Flag,
     Kind::Bool,
-    Support::{Honoured, Satisfied},
+    Support::{Accepted, Honoured},
     flag,
 };
 
@@ -38,21 +38,21 @@ const EXPERIMENTAL_ONLY: &[Flag] = &[
         "enable-lease-checkpoint",
         Bool,
         "false",
-        Satisfied("leases are always checkpointed"),
+        Accepted("leases are always checkpointed"),
         "Checkpoint the remaining TTL of leases",
     ),
     flag(
         "enable-lease-checkpoint-persist",
         Bool,
         "false",
-        Satisfied("leases are always checkpointed"),
+        Accepted("leases are always checkpointed"),
         "Persist the remaining TTL of leases",
     ),
     flag(
         "txn-mode-write-with-shared-buffer",
         Bool,
         "true",
-        Satisfied(NO_BBOLT),
+        Accepted(NO_BBOLT),
         "Use a shared buffer in write transactions",
     ),
     flag(

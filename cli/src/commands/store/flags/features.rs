@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Duration, Integer, OneOf, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -58,14 +58,14 @@ pub(super) const FLAGS: &[Flag] = &[
         "downgrade-check-time",
         Duration,
         "5s",
-        Satisfied("there is no older version to downgrade to"),
+        Accepted("there is no older version to downgrade to"),
         "Interval between downgrade status checks",
     ),
     flag(
         "warning-apply-duration",
         Duration,
         "100ms",
-        Satisfied("etcd_server_apply_duration_seconds records every apply"),
+        Accepted("etcd_server_apply_duration_seconds records every apply"),
         "Log a warning if applying a request takes longer than this",
     ),
     flag(
@@ -102,7 +102,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "unsafe-no-fsync",
         Bool,
         "false",
-        Satisfied("acknowledged writes are always on disk"),
+        Accepted("acknowledged writes are always on disk"),
         "Acknowledge writes without fsync",
     ),
     flag(
@@ -116,7 +116,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "v2-deprecation",
         OneOf(V2_PHASES),
         "write-only",
-        Satisfied("there is no v2 API"),
+        Accepted("there is no v2 API"),
         "Deprecation stage of the v2 API",
     ),
     flag("version", Bool, "false", Honoured, "Print the version and exit"),

@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Duration, Integer, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -40,7 +40,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "initial-election-tick-advance",
         Bool,
         "true",
-        Satisfied("the first election starts without delay"),
+        Accepted("the first election starts without delay"),
         "Shorten the timeout of the first election",
     ),
     flag(
@@ -69,7 +69,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "max-snapshots",
         Integer,
         "5",
-        Satisfied("snapshots are created on demand and not retained"),
+        Accepted("snapshots are created on demand and not retained"),
         "Maximum number of snapshot files to retain",
     ),
     flag(
@@ -92,21 +92,21 @@ pub(super) const FLAGS: &[Flag] = &[
         "backend-bbolt-freelist-type",
         Text,
         "map",
-        Satisfied(NO_BBOLT),
+        Accepted(NO_BBOLT),
         "Type of bbolt's freelist",
     ),
     flag(
         "backend-batch-interval",
         Duration,
         "0s",
-        Satisfied(BATCHED_APPLY),
+        Accepted(BATCHED_APPLY),
         "Maximum time before a backend commit",
     ),
     flag(
         "backend-batch-limit",
         Integer,
         "0",
-        Satisfied(BATCHED_APPLY),
+        Accepted(BATCHED_APPLY),
         "Maximum operations before a backend commit",
     ),
     flag("max-txn-ops", Integer, "128", Honoured, "Maximum number of operations in a transaction"),
@@ -128,7 +128,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "grpc-keepalive-min-time",
         Duration,
         "5s",
-        Satisfied("clients are never disconnected for pinging too often"),
+        Accepted("clients are never disconnected for pinging too often"),
         "Minimum interval between client pings",
     ),
     flag(
@@ -156,21 +156,21 @@ pub(super) const FLAGS: &[Flag] = &[
         "socket-reuse-address",
         Bool,
         "false",
-        Satisfied("SO_REUSEADDR is always set"),
+        Accepted("SO_REUSEADDR is always set"),
         "Set SO_REUSEADDR on listeners, to bind to addresses in TIME_WAIT",
     ),
     flag(
         "raft-read-timeout",
         Duration,
         "5s",
-        Satisfied("connections between peers are pinged every second"),
+        Accepted("connections between peers are pinged every second"),
         "Read timeout of connections between peers",
     ),
     flag(
         "raft-write-timeout",
         Duration,
         "5s",
-        Satisfied("connections between peers are pinged every second"),
+        Accepted("connections between peers are pinged every second"),
         "Write timeout of connections between peers",
     ),
 ];

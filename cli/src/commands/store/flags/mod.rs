@@ -60,7 +60,7 @@ mod tests {
             None,
             "the flag exists only with the experimental- prefix"
         );
-        assert_eq!(TABLE.variable("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
+        assert_eq!(TABLE.env_var_name("listen-client-urls"), "ETCD_LISTEN_CLIENT_URLS");
     }
 
     fn settings(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Settings, Vec<String>> {

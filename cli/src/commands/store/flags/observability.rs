@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Integer, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -14,7 +14,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "enable-pprof",
         Bool,
         "false",
-        Satisfied("there is no Go runtime to profile; see /metrics"),
+        Accepted("there is no Go runtime to profile; see /metrics"),
         "Serve Go profiling data",
     ),
     flag(
@@ -35,7 +35,7 @@ pub(super) const FLAGS: &[Flag] = &[
         "logger",
         Text,
         "zap",
-        Satisfied("log lines are JSON with zap's fields"),
+        Accepted("log lines are JSON with zap's fields"),
         "Logger implementation",
     ),
     flag(
@@ -65,7 +65,7 @@ pub(super) const FLAGS: &[Flag] = &[
         Text,
         "{\"maxsize\": 100, \"maxage\": 0, \"maxbackups\": 0, \"localtime\": false, \"compress\": \
          false}",
-        Satisfied("it has no effect without --enable-log-rotation"),
+        Accepted("it has no effect without --enable-log-rotation"),
         "Log rotation settings, as JSON",
     ),
     flag("enable-distributed-tracing", Bool, "false", Refused(NO_TRACING), "Export tracing spans"),
@@ -73,28 +73,22 @@ pub(super) const FLAGS: &[Flag] = &[
         "distributed-tracing-address",
         Text,
         "localhost:4317",
-        Satisfied(NO_TRACING),
+        Accepted(NO_TRACING),
         "Address of the trace collector",
     ),
     flag(
         "distributed-tracing-service-name",
         Text,
         "etcd",
-        Satisfied(NO_TRACING),
+        Accepted(NO_TRACING),
         "Service name in spans",
     ),
-    flag(
-        "distributed-tracing-instance-id",
-        Text,
-        "",
-        Satisfied(NO_TRACING),
-        "Instance ID in spans",
-    ),
+    flag("distributed-tracing-instance-id", Text, "", Accepted(NO_TRACING), "Instance ID in spans"),
     flag(
         "distributed-tracing-sampling-rate",
         Integer,
         "0",
-        Satisfied(NO_TRACING),
+        Accepted(NO_TRACING),
         "Samples per million spans",
     ),
 ];

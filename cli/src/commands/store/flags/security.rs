@@ -3,7 +3,7 @@
 use crate::flags::{
     Flag,
     Kind::{Bool, Integer, Text},
-    Support::{Honoured, Refused, Satisfied},
+    Support::{Accepted, Honoured, Refused},
     flag,
 };
 
@@ -20,14 +20,14 @@ pub(super) const FLAGS: &[Flag] = &[
         "client-cert-file",
         Text,
         "",
-        Satisfied("the member does not connect to itself"),
+        Accepted("the member does not connect to itself"),
         "Path to this member's client certificate",
     ),
     flag(
         "client-key-file",
         Text,
         "",
-        Satisfied("the member does not connect to itself"),
+        Accepted("the member does not connect to itself"),
         "Path to the key for --client-cert-file",
     ),
     flag("client-cert-auth", Bool, "false", Honoured, "Require client certificates"),

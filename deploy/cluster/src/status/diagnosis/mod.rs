@@ -16,46 +16,46 @@ use jiff::Timestamp;
 
 use super::{
     objects::Object,
-    observe::Observed,
-    report::{Backup, Expiry, Pods, Problem, Ready, Report, Verdict},
+    observe::Observation,
+    report::{Backup, Expiry, Health, PodCounts, Problem, ReadyCount, Report},
 };
 use crate::{
     operator::{NodeRecord, members},
-    status::Processes,
+    status::HostStatus,
 };
 
 /// Maximum number of names listed in one message; the rest are only counted.
 const NAMES_MAX: usize = 3;
 
 struct Diagnosis<'a> {
-    observed: &'a Observed,
+    observed: &'a Observation,
     problems: Vec<Problem>,
     /// The machines whose failure has been reported.
     down: BTreeSet<&'a str>,
 }
 
-pub fn diagnose(observed: &Observed, now: Timestamp) -> Report {
+pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
     let mut diagnosis = Diagnosis { observed, problems: Vec::new(), down: BTreeSet::new() };
-    if let Some(Processes { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
+    if let Some(HostStatus { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
         diagnosis.add(
             "Stopped",
             format!("cluster {name} is stopped"),
             format!("`kontiki up --name {name}` starts it"),
         );
-        return summarize(observed, Verdict::Stopped, diagnosis.problems, now);
+        return summarize(observed, Health::Stopped, diagnosis.problems, now);
     }
     diagnosis.check_divergence();
     diagnosis.check_servers();
     diagnosis.check_nodes(now);
     diagnosis.check_workloads(now);
-    let health = match (diagnosis.problems.is_empty(), observed.unknown.is_empty()) {
-        (true, true) => Verdict::Healthy,
-        (true, false) => Verdict::Unknown,
-        (false, _) => Verdict::Unhealthy,
+    let health = match (diagnosis.problems.is_empty(), observed.read_errors.is_empty()) {
+        (true, true) => Health::Healthy,
+        (true, false) => Health::Unknown,
+        (false, _) => Health::Unhealthy,
     };
-    if let Some((_, error)) = observed.unknown.first() {
+    if let Some((_, error)) = observed.read_errors.first() {
         let unreadable: Vec<&str> =
-            observed.unknown.iter().map(|(resource, _)| *resource).collect();
+            observed.read_errors.iter().map(|(resource, _)| *resource).collect();
         let remedy = "run `kontiki status` again, with an administrator's kubeconfig";
         diagnosis.add(
             "Unknown",
@@ -90,7 +90,7 @@ impl Diagnosis<'_> {
     }
 }
 
-impl Observed {
+impl Observation {
     fn nodes(&self) -> &[Object] {
         self.objects.as_ref().map_or(&[], |objects| &objects.nodes)
     }
@@ -124,21 +124,21 @@ fn abbreviate<T: std::borrow::Borrow<str>>(names: &[T]) -> String {
 }
 
 fn summarize(
-    observed: &Observed,
-    health: Verdict,
+    observed: &Observation,
+    health: Health,
     problems: Vec<Problem>,
     now: Timestamp,
 ) -> Report {
     let host = observed.host.as_ref();
     let objects = observed.objects.as_ref();
     let members = members::summarize(&observed.members);
-    let servers: Ready = match host {
+    let servers: ReadyCount = match host {
         Some(host) => host.servers().map(|server| server.api_ready).collect(),
         None => {
             members.iter().map(|member| matches!(member.state, "leader" | "follower")).collect()
         }
     };
-    let mut nodes: Ready = observed.nodes().iter().map(Object::is_ready).collect();
+    let mut nodes: ReadyCount = observed.nodes().iter().map(Object::is_ready).collect();
     nodes.total = nodes.total.max(host.map_or(0, |host| host.nodes.len()));
     let backups =
         || observed.members.iter().filter_map(|member| member.status.as_ref()?.backups.as_ref());
@@ -159,7 +159,7 @@ fn summarize(
         servers: (servers.total > 0).then_some(servers),
         members,
         nodes: objects.map(|_| nodes),
-        pods: objects.and_then(|objects| objects.pods.as_ref()).map(|pods| Pods {
+        pods: objects.and_then(|objects| objects.pods.as_ref()).map(|pods| PodCounts {
             running: pods.iter().filter(|pod| pod.status.phase == "Running").count(),
             failing: pods.iter().filter_map(|pod| pod.pod_failure(now)).count(),
         }),

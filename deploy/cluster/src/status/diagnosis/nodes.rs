@@ -7,7 +7,7 @@ use kontiki_controllers::node_lifecycle::OUT_OF_SERVICE;
 use kontiki_node::agent::{JOINED_ANNOTATION, conditions};
 
 use super::{Diagnosis, Object, abbreviate};
-use crate::{install::AGENT_DATA_DIR, status::Reference};
+use crate::{install::AGENT_DATA_DIR, status::ObjectRef};
 
 /// A certificate this close to expiry indicates failing renewals, because certificates are renewed
 /// when a third of their lifetime is left.
@@ -310,7 +310,7 @@ impl<'a> Diagnosis<'a> {
             let message = format!("the pod network fails{location}: {cause}");
             let objects = names
                 .iter()
-                .map(|&name| Reference { resource: "nodes", key: name.to_owned() })
+                .map(|&name| ObjectRef { resource: "nodes", key: name.to_owned() })
                 .collect();
             super::Problem {
                 kind: conditions::POD_NETWORK,
@@ -324,10 +324,9 @@ impl<'a> Diagnosis<'a> {
 
     fn check_disks(&mut self, nodes: &[&'a Object]) {
         let observed = self.observed;
-        let server_warnings = observed
-            .members
-            .iter()
-            .filter_map(|member| Some((&member.name, member.status.as_ref()?.full_disk.clone()?)));
+        let server_warnings = observed.members.iter().filter_map(|member| {
+            Some((&member.name, member.status.as_ref()?.disk_warning.clone()?))
+        });
         let mut disk_warnings: BTreeMap<&String, String> = server_warnings.collect();
         for node in nodes {
             if let Some(condition) = node.condition(conditions::DISK, "True") {

@@ -4,7 +4,7 @@ use super::Diagnosis;
 use crate::{
     operator::members,
     protocol::Member,
-    status::{Process, Processes},
+    status::{HostStatus, ProcessState},
 };
 
 /// A lag of more revisions than this is a problem.
@@ -34,7 +34,8 @@ impl<'a> Diagnosis<'a> {
                 remedy,
             );
         }
-        if observed.objects.is_none() && observed.unknown.is_empty() && self.problems.is_empty() {
+        if observed.objects.is_none() && observed.read_errors.is_empty() && self.problems.is_empty()
+        {
             self.add(
                 "NoQuorum",
                 "the API does not respond",
@@ -67,7 +68,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    fn check_processes(&mut self, host: &'a Processes) {
+    fn check_processes(&mut self, host: &'a HostStatus) {
         let cluster = &host.name;
         let up_command = format!("`kontiki up --name {cluster}`");
         if !host.supervised {
@@ -78,7 +79,8 @@ impl<'a> Diagnosis<'a> {
             );
         }
         let total = host.servers().count();
-        let running = host.servers().filter(|server| server.process == Process::Running).count();
+        let running =
+            host.servers().filter(|server| server.process == ProcessState::Running).count();
         let needed = total / 2 + 1;
         if running < needed {
             let message = format!(
@@ -90,17 +92,17 @@ impl<'a> Diagnosis<'a> {
             let name = node.name.as_str();
             let command = |verb: &str| format!("`kontiki node {verb} {name} --name {cluster}`");
             let (state, remedy) = match node.process {
-                Process::Running => continue,
-                Process::Stopped => ("was stopped", command("start")),
-                Process::Paused => ("is paused", command("resume")),
-                Process::Down => {
+                ProcessState::Running => continue,
+                ProcessState::Stopped => ("was stopped", command("start")),
+                ProcessState::Paused => ("is paused", command("resume")),
+                ProcessState::Down => {
                     ("is not running", format!("see the end of {}", self.log_command(name)))
                 }
             };
             self.add_machine_down("NodeDown", name, &format!("{name} {state}"), remedy);
         }
         for server in host.servers().filter(|server| {
-            server.process == Process::Running && !server.api_ready && running >= needed
+            server.process == ProcessState::Running && !server.api_ready && running >= needed
         }) {
             let name = server.name.as_str();
             if self.down.contains(name) {

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     protocol::{Member, ServerStatus},
-    status::{ObservedNode, Process, objects::Objects},
+    status::{ObservedNode, ProcessState, objects::Objects},
 };
 
 /// Three servers that are also nodes; s1 is the leader.
-fn healthy() -> Observed {
+fn healthy() -> Observation {
     let member = |id: u64| Member {
         id,
         name: format!("s{id}"),
@@ -19,10 +19,10 @@ fn healthy() -> Observed {
         status: Some(ServerStatus { leader: Some(1), revision: 5000, ..ServerStatus::default() }),
     };
     let nodes = ["s1", "s2", "s3"].map(|name| node(name, &["Ready"])).into();
-    Observed {
+    Observation {
         members: [1, 2, 3].map(member).into(),
         objects: Some(Objects { nodes, ..Objects::default() }),
-        ..Observed::default()
+        ..Observation::default()
     }
 }
 
@@ -54,7 +54,7 @@ fn object(is_controlled: bool, created: &str, status: Value) -> Object {
 /// Checks that the diagnosis reports exactly one problem per entry of `expected`, and that each
 /// problem contains that entry's text.
 #[track_caller]
-fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) -> Verdict {
+fn check(change: impl FnOnce(&mut Observation, &mut Objects), expected: &[&str]) -> Health {
     let mut observed = healthy();
     let mut objects = observed.objects.take().unwrap();
     change(&mut observed, &mut objects);
@@ -71,7 +71,7 @@ fn check(change: impl FnOnce(&mut Observed, &mut Objects), expected: &[&str]) ->
 
 #[test]
 fn diverged_server_is_reported_once_with_the_resync_command() {
-    let quarantine = |observed: &mut Observed, objects: &mut Objects| {
+    let quarantine = |observed: &mut Observation, objects: &mut Objects| {
         observed.members[0].status.as_mut().unwrap().diverged.insert(3);
         // This server has not compared since the majority formed.
         observed.members[1].status.as_mut().unwrap().disputed.insert(3);
@@ -87,7 +87,7 @@ fn diverged_server_is_reported_once_with_the_resync_command() {
 
 #[test]
 fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
-    let dispute = |observed: &mut Observed, _: &mut Objects| {
+    let dispute = |observed: &mut Observation, _: &mut Objects| {
         observed.members[0].status.as_mut().unwrap().disputed.insert(2);
         observed.members[2].status = None;
     };
@@ -98,17 +98,17 @@ fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
 
 #[test]
 fn unreadable_state_is_unknown_and_not_healthy() {
-    assert_eq!(check(|_, _| {}, &[]), Verdict::Healthy);
-    let forbid = |observed: &mut Observed, _: &mut Objects| {
-        observed.unknown.push(("pods", "forbidden".to_owned()))
+    assert_eq!(check(|_, _| {}, &[]), Health::Healthy);
+    let forbid = |observed: &mut Observation, _: &mut Objects| {
+        observed.read_errors.push(("pods", "forbidden".to_owned()))
     };
-    assert_eq!(check(forbid, &["cannot read the pods: forbidden"]), Verdict::Unknown);
+    assert_eq!(check(forbid, &["cannot read the pods: forbidden"]), Health::Unknown);
 }
 
 #[test]
 fn terminating_node_is_reported_once_with_its_finalizers() {
     for conditions in [&["Ready"][..], &[]] {
-        let delete = |_: &mut Observed, objects: &mut Objects| {
+        let delete = |_: &mut Observation, objects: &mut Objects| {
             let mut agent = node("a1", conditions);
             agent.metadata.deletion_timestamp = Some("2027-01-01T00:00:00Z".to_owned());
             agent.metadata.finalizers = vec!["example.com/inventory".to_owned()];
@@ -121,31 +121,35 @@ fn terminating_node_is_reported_once_with_its_finalizers() {
 
 #[test]
 fn dead_machine_is_reported_as_a_single_problem() {
-    let kill = |observed: &mut Observed, objects: &mut Objects| {
+    let kill = |observed: &mut Observation, objects: &mut Objects| {
         observed.members[2].status = None;
         objects.nodes[2] = node("s3", &["MemoryPressure"]);
         objects.pods = Some(vec![object(true, "", json!({"phase": "Running"}))]);
     };
     check(kill, &["server s3 is unreachable, and pods are stuck on it (n/p)"]);
-    let stop = |observed: &mut Observed, objects: &mut Objects| {
+    let stop = |observed: &mut Observation, objects: &mut Objects| {
         kill(observed, objects);
-        let nodes = [("s1", Process::Running), ("s2", Process::Running), ("s3", Process::Stopped)]
-            .map(|(name, process)| ObservedNode {
-                name: name.into(),
-                api: Some(([10, 0, 0, 1], 6443).into()),
-                process,
-                api_ready: process == Process::Running,
-                cannot_decrypt: false,
-            });
+        let nodes = [
+            ("s1", ProcessState::Running),
+            ("s2", ProcessState::Running),
+            ("s3", ProcessState::Stopped),
+        ]
+        .map(|(name, process)| ObservedNode {
+            name: name.into(),
+            api: Some(([10, 0, 0, 1], 6443).into()),
+            process,
+            api_ready: process == ProcessState::Running,
+            cannot_decrypt: false,
+        });
         observed.host =
-            Some(Processes { name: "dev".into(), supervised: true, nodes: nodes.into() });
+            Some(HostStatus { name: "dev".into(), supervised: true, nodes: nodes.into() });
     };
     check(stop, &["`kontiki node start s3 --name dev`"]);
 }
 
 #[test]
 fn reset_is_recommended_on_the_server_with_the_highest_revision() {
-    let split = |observed: &mut Observed, _: &mut Objects| {
+    let split = |observed: &mut Observation, _: &mut Objects| {
         for (member, revision) in observed.members.iter_mut().zip([Some(8), Some(7), None]) {
             member.status =
                 revision.map(|revision| ServerStatus { revision, ..ServerStatus::default() });

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use kontiki_api::node_volume::LOST_CONDITION;
 
 use super::{Diagnosis, NAMES_MAX, Object};
-use crate::status::{Problem, Reference, objects::Objects};
+use crate::status::{ObjectRef, Problem, objects::Objects};
 
 const CLAIMS: &str = "persistentvolumeclaims";
 
@@ -116,7 +116,7 @@ impl<'a> Diagnosis<'a> {
             .filter(|pod| pod.uses_claim(claim))
             .map(|pod| &*pod.metadata.name)
             .collect();
-        let delete = format!("kontiki delete pvc {}", claim.arguments());
+        let delete = format!("kontiki delete pvc {}", claim.cli_arguments());
         if pods.is_empty() {
             return format!("`{delete}`");
         }
@@ -130,15 +130,15 @@ impl<'a> Diagnosis<'a> {
 
 fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Option<Problem> {
     let node = &pod.spec.node_name;
-    let objects = || vec![Reference { resource: "pods", key: pod.key() }];
+    let objects = || vec![ObjectRef { resource: "pods", key: pod.key() }];
     if !node.is_empty() && !nodes.contains(node) && !pod.has_terminated() {
         let message = format!("pod {} is stuck on node {node}, which is gone", pod.key());
         let remedy =
-            format!("wait a minute, or run `kontiki delete pod {} --force`", pod.arguments());
+            format!("wait a minute, or run `kontiki delete pod {} --force`", pod.cli_arguments());
         return Some(Problem { kind: "PodStuck", message, remedy, objects: objects() });
     }
     let cause = pod.pod_failure(now)?;
-    let arguments = pod.arguments();
+    let arguments = pod.cli_arguments();
     let cleanup = if pod.has_terminated() {
         format!(", and `kontiki delete pod {arguments}` removes it")
     } else {
@@ -167,8 +167,8 @@ fn job_problem(job: &Object, jobs: &[Object]) -> Option<Problem> {
         message: format!("job {} failed: {}", job.key(), failed.message),
         remedy: format!(
             "`kontiki describe job {0}` shows its events, and `kontiki delete job {0}` removes it",
-            job.arguments()
+            job.cli_arguments()
         ),
-        objects: vec![Reference { resource: "jobs", key: job.key() }],
+        objects: vec![ObjectRef { resource: "jobs", key: job.key() }],
     })
 }

@@ -41,15 +41,14 @@ impl Cluster {
             &self.paths,
             servers.iter().map(Node::api_server).collect(),
         )?;
-        link::inside(&self.paths.link(), async move |_| {
+        link::run_in_namespace(&self.paths.link(), async move |_| {
             timeout(TIMEOUT, read(client)).await.context("the API did not respond")?
         })
     }
 
     /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`.
     /// Fails if there is no such pod.
-    #[deprecated(note = "ready_pods=>nodes_of_ready_pods")]
-    pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
+    pub fn nodes_of_ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
         let namespace = self.namespace.clone();
         let params = ListParams { label_selector: selector.to_owned(), ..ListParams::default() };
         let pods = self.query(victim, async move |client| {
@@ -70,8 +69,7 @@ impl Cluster {
     }
 
     /// The cluster IP and port that a probe's requests go to.
-    #[deprecated(note = "address=>resolve_address")]
-    pub fn address(&self, protocol: &Protocol) -> Result<SocketAddr> {
+    pub fn resolve_address(&self, protocol: &Protocol) -> Result<SocketAddr> {
         let (Protocol::Http(uri) | Protocol::Tcp(uri)) = protocol else {
             return Ok(SocketAddr::from((self.spec.cluster_dns(), 53)));
         };
@@ -102,7 +100,7 @@ impl Cluster {
     /// because it is stale after a short fault.
     pub fn is_kubelet_listening(&self, node: &Node) -> bool {
         let address = (node.address, KUBELET_PORT);
-        link::inside(&self.paths.link(), async move |_| {
+        link::run_in_namespace(&self.paths.link(), async move |_| {
             Ok(timeout(TIMEOUT, TcpStream::connect(address)).await?.is_ok())
         })
         .unwrap_or(false)

@@ -57,7 +57,7 @@ impl Prober {
         let completed = Arc::clone(&requests);
         let stop = cancel.clone().drop_guard();
         let thread = std::thread::spawn(move || {
-            link::inside(&namespace, async move |_| {
+            link::run_in_namespace(&namespace, async move |_| {
                 endpoint.run(epoch, &completed, &cancel).await;
                 Ok(())
             })

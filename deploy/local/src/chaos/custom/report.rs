@@ -125,7 +125,7 @@ mod tests {
                 .unwrap();
         scenario.name = text.into();
         let injection = Injection { name: text.into(), ..injection(&[30]) };
-        let checks = injection.checks(1, &scenario.probes);
+        let checks = injection.check_limits(1, &scenario.probes);
         let [junit, html, svg, _] = render_files(&scenario, &[injection], &checks, Some(text))
             .map(|(_, contents)| contents);
         assert!(junit.contains("tests=\"3\" failures=\"1\"") && html.contains(&svg), "{junit}");

@@ -115,8 +115,7 @@ impl Injection {
 
     /// Compares the measurements with the limits. `ordinal` is the 1-based index of this injection.
     /// A measurement without a limit always passes.
-    #[deprecated(note = "checks=>check_limits")]
-    pub fn checks(&self, ordinal: usize, probes: &[Probe]) -> Vec<Check> {
+    pub fn check_limits(&self, ordinal: usize, probes: &[Probe]) -> Vec<Check> {
         let mut checks = Vec::new();
         let mut add = |subject: String, measured: String, limit: Option<(String, bool)>| {
             let (limit, passed) = limit.unwrap_or_else(|| ("none".to_owned(), true));
@@ -227,7 +226,7 @@ pub(super) mod tests {
             let limits = scenario.faults[0].limits.clone();
             let pods_ready = pods.map(Duration::from_secs);
             Injection { limits, pods_ready, ..injection(failed) }
-                .checks(1, &scenario.probes)
+                .check_limits(1, &scenario.probes)
                 .iter()
                 .map(|request| request.passed)
                 .collect()

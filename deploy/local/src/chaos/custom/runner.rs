@@ -19,7 +19,7 @@ use super::{
     scenario::{Fault, Scenario, Target},
 };
 use crate::{
-    chaos::timeline::{self, Observed},
+    chaos::timeline::{self, Sample},
     faults,
     paths::Paths,
     provision,
@@ -139,18 +139,21 @@ impl Runner<'_> {
         let mut endpoints = Vec::new();
         for (index, probe) in scenario.probes.iter().enumerate() {
             let protocol = probe.protocol()?;
-            let address =
-                self.cluster.address(&protocol).with_context(|| format!("probes[{index}]"))?;
+            let address = self
+                .cluster
+                .resolve_address(&protocol)
+                .with_context(|| format!("probes[{index}]"))?;
             endpoints.push(Endpoint { probe: probe.clone(), protocol, address });
         }
         for (index, fault) in scenario.faults.iter().enumerate() {
-            self.victim(fault, 0).with_context(|| format!("faults[{index}].target"))?;
+            self.select_victim(fault, 0).with_context(|| format!("faults[{index}].target"))?;
             self.count_pods(fault, None)
                 .with_context(|| format!("faults[{index}]: limits.podsReady"))?;
         }
         for (index, fault) in scenario.faults.iter().enumerate() {
             for repetition in 0..fault.repeat.unwrap_or(1) {
-                let victim = self.retry(PRECONDITION_TIMEOUT, || self.victim(fault, repetition));
+                let victim =
+                    self.retry(PRECONDITION_TIMEOUT, || self.select_victim(fault, repetition));
                 victim
                     .and_then(|victim| self.inject(fault, &victim, &endpoints, &baseline))
                     .with_context(|| format!("faults[{index}]"))?;
@@ -159,14 +162,13 @@ impl Runner<'_> {
         Ok(())
     }
 
-    #[deprecated(note = "victim=>select_victim")]
-    fn victim(&self, fault: &Fault, repetition: usize) -> Result<Node> {
+    fn select_victim(&self, fault: &Fault, repetition: usize) -> Result<Node> {
         let name = match &fault.target {
             Target::Node(name) => name.clone(),
             Target::Leader => status::leader(&self.options.cluster)?
                 .context("no server reports that it is the leader")?,
             Target::Pod(selector) => {
-                let nodes = self.cluster.ready_pods(selector, None)?;
+                let nodes = self.cluster.nodes_of_ready_pods(selector, None)?;
                 nodes[repetition % nodes.len()].clone()
             }
         };
@@ -176,11 +178,9 @@ impl Runner<'_> {
     /// Counts the Ready pods that match the `podsReady` selector and are not on `victim`. Returns 0
     /// if the fault has no such limit.
     fn count_pods(&self, fault: &Fault, victim: Option<&str>) -> Result<usize> {
-        fault
-            .limits
-            .pods_ready
-            .as_ref()
-            .map_or(Ok(0), |pods| Ok(self.cluster.ready_pods(&pods.selector, victim)?.len()))
+        fault.limits.pods_ready.as_ref().map_or(Ok(0), |pods| {
+            Ok(self.cluster.nodes_of_ready_pods(&pods.selector, victim)?.len())
+        })
     }
 
     fn start_probe(&self, endpoint: &Endpoint, victim: &Node) -> Result<Prober> {
@@ -199,7 +199,7 @@ impl Runner<'_> {
         fault: &Fault,
         victim: &Node,
         endpoints: &[Endpoint],
-        baseline: &Observed,
+        baseline: &Sample,
     ) -> Result<()> {
         let actions = fault.actions()?;
         // Wait until every node routes traffic to the victim: a fault on a node that receives no
@@ -243,7 +243,7 @@ impl Runner<'_> {
         };
         let check_steady =
             |since: Duration| probers.iter().try_for_each(|prober| prober.check_steady(since, 1));
-        let injected = faults::act(&self.options.cluster, &victim.name, actions.inject);
+        let injected = faults::apply(&self.options.cluster, &victim.name, actions.inject);
         let injected_at = self.epoch.elapsed();
         while injected.is_ok()
             && !self.cancel.is_cancelled()
@@ -258,7 +258,7 @@ impl Runner<'_> {
         // Undo the fault even if its injection failed, because it may have been partially applied.
         let undone = actions
             .undo
-            .map_or(Ok(()), |undo| faults::act(&self.options.cluster, &victim.name, undo));
+            .map_or(Ok(()), |undo| faults::apply(&self.options.cluster, &victim.name, undo));
         self.log(format_args!(
             "{name} {}",
             if undone.is_ok() { "has ended" } else { "could not be undone" }
@@ -295,7 +295,7 @@ impl Runner<'_> {
     }
 
     fn record(&mut self, injection: Injection) {
-        for check in injection.checks(self.injections.len() + 1, &self.scenario.probes) {
+        for check in injection.check_limits(self.injections.len() + 1, &self.scenario.probes) {
             self.log(format_args!(
                 "  {} {}: {}",
                 report::verdict(&check),

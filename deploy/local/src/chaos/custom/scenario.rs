@@ -11,7 +11,7 @@ use kontiki_api::{names, selector::LabelSelector};
 use serde::{Deserialize, Deserializer, de};
 
 use crate::{
-    chaos::load::check_address,
+    chaos::load::parse_probe_url,
     faults::{Action, Direction, Percent},
 };
 
@@ -175,7 +175,7 @@ impl Probe {
     pub fn protocol(&self) -> Result<Protocol> {
         match (&self.http, &self.tcp, &self.dns) {
             (Some(url), None, None) => {
-                let uri = check_address(url).context("http")?;
+                let uri = parse_probe_url(url).context("http")?;
                 let is_bare_host =
                     uri.authority().map(|authority| authority.as_str()) == uri.host();
                 ensure!(

@@ -61,7 +61,7 @@ pub async fn start(
     }
     sockets.run(rules::disable_bridge_netfilter).await?;
     let install = move || {
-        link::inside(&path, async move |handle| {
+        link::run_in_namespace(&path, async move |handle| {
             rules::install(&handle, &networks, &listeners).await
         })
     };

@@ -8,7 +8,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use kontiki_kubelet::network::{
     host_ports,
-    namespace::{add_address, index_of},
+    namespace::{add_address, get_link_index},
 };
 use rtnetlink::{
     Handle, RouteMessageBuilder,
@@ -41,9 +41,10 @@ pub async fn install(handle: &Handle, networks: &Networks, listeners: &[Listener
             format!("{error:#}").replace('\n', " ")
         );
     }
-    let added = add_address(handle, index_of(handle, BRIDGE).await?, HOST_ADDRESS.into(), 32).await;
+    let added =
+        add_address(handle, get_link_index(handle, BRIDGE).await?, HOST_ADDRESS.into(), 32).await;
     added.context("add the host's address to the link")?;
-    let loopback = index_of(handle, "lo").await?;
+    let loopback = get_link_index(handle, "lo").await?;
     for family in listeners {
         // `local default dev lo`, in the main table so that the bridge's more specific route wins.
         let route = if family.tcp.is_ipv4() {

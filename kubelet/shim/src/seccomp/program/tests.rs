@@ -65,7 +65,7 @@ fn evaluate_rules(profile: &Profile, number: u32, arguments: [u64; 6]) -> u32 {
 
 fn check(profile: &Profile, numbers: impl IntoIterator<Item = u32>) {
     const VALUES: [u64; 8] = [0, 1, 7, 40, u32::MAX as u64, 1 << 32, (7 << 32) | 40, u64::MAX];
-    let program = program(profile).unwrap();
+    let program = compile(profile).unwrap();
     for number in numbers {
         for first in VALUES {
             for second in VALUES {
@@ -136,7 +136,7 @@ fn foreign_architecture_syscalls_kill_the_process() {
         default_action: ALLOW,
         newer_syscall_action: ALLOW,
     };
-    let program = program(&profile).unwrap();
+    let program = compile(&profile).unwrap();
     let i386 = 0x4000_0003;
     assert_eq!(run(&program, &syscall_data(i386, 1, [0; 6])), libc::SECCOMP_RET_KILL_PROCESS);
     assert_eq!(run(&program, &syscall_data(ARCHITECTURE, 1, [0; 6])), ALLOW);
@@ -159,7 +159,7 @@ fn oversized_program_is_rejected() {
     let rules = (0..2000)
         .map(|number| (number, vec![allow(vec![Condition { argument: number % 6, ..condition }])]));
     assert!(
-        program(&Profile {
+        compile(&Profile {
             rules: rules.collect(),
             default_action: DENY,
             newer_syscall_action: DENY

@@ -29,15 +29,16 @@ pub struct Layer {
 
 /// The mount that `path` resolves to. Shadowed mounts are never returned.
 fn containing_mount<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a MountInfo> {
-    let at_root = || mounts.iter().filter(|mount| mount.point == Path::new("/"));
-    let mut current = at_root()
-        .find(|mount| !at_root().any(|other| other.id == mount.parent && other.id != mount.id))?;
+    let at_root = || mounts.iter().filter(|mount| mount.mount_point == Path::new("/"));
+    let mut current = at_root().find(|mount| {
+        !at_root().any(|other| other.id == mount.parent_id && other.id != mount.id)
+    })?;
     // Bounded, because a table that changed while it was read may contain a cycle.
     for _ in mounts {
         let children =
-            mounts.iter().filter(|mount| mount.parent == current.id && mount.id != current.id);
-        let crossed = children.filter(|mount| path.starts_with(&mount.point));
-        let Some(next) = crossed.min_by_key(|mount| mount.point.components().count()) else {
+            mounts.iter().filter(|mount| mount.parent_id == current.id && mount.id != current.id);
+        let crossed = children.filter(|mount| path.starts_with(&mount.mount_point));
+        let Some(next) = crossed.min_by_key(|mount| mount.mount_point.components().count()) else {
             break;
         };
         current = next;
@@ -48,11 +49,11 @@ fn containing_mount<'a>(mounts: &'a [MountInfo], path: &Path) -> Option<&'a Moun
 /// The other paths under which `path`, or a part of it, is mounted.
 fn aliases(mounts: &[MountInfo], path: &Path) -> Vec<PathBuf> {
     let Some(containing) = containing_mount(mounts, path) else { return Vec::new() };
-    let location = containing.root.join(path.strip_prefix(&containing.point).unwrap_or(path));
+    let location = containing.root.join(path.strip_prefix(&containing.mount_point).unwrap_or(path));
     let alias = |mount: &MountInfo| {
         let alias = match location.strip_prefix(&mount.root) {
-            Ok(below) => mount.point.join(below),
-            Err(_) if mount.root.starts_with(&location) => mount.point.clone(),
+            Ok(below) => mount.mount_point.join(below),
+            Err(_) if mount.root.starts_with(&location) => mount.mount_point.clone(),
             Err(_) => return None,
         };
         // Never hide `/` as an alias: in a local cluster, a node's root file system is stored
@@ -74,16 +75,16 @@ pub fn plan(mounts: &[MountInfo], hidden: &[PathBuf], replaced: &[PathBuf]) -> V
         hidden.iter().chain(replaced).cloned().chain(aliases).collect();
     let is_visible = |mount: &&MountInfo| {
         let fs_type = mount.fs_type.split('.').next().unwrap_or_default();
-        !excluded.iter().any(|path| mount.point.starts_with(path))
+        !excluded.iter().any(|path| mount.mount_point.starts_with(path))
             && !SKIPPED_TYPES.split(' ').any(|skipped| skipped == fs_type)
-            && containing_mount(mounts, &mount.point).is_some_and(|top| top.id == mount.id)
+            && containing_mount(mounts, &mount.mount_point).is_some_and(|top| top.id == mount.id)
     };
     let layer = |mount: &MountInfo| Layer {
-        point: mount.point.clone(),
+        point: mount.mount_point.clone(),
         options: mount.options.clone(),
         hidden: excluded
             .iter()
-            .filter_map(|path| path.strip_prefix(&mount.point).ok())
+            .filter_map(|path| path.strip_prefix(&mount.mount_point).ok())
             .map(Path::to_owned)
             .collect(),
     };

@@ -148,7 +148,7 @@ impl Root<'_> {
         let [upper, work] =
             ["upper", "work"].map(|name| self.writable.join(name).join(index.to_string()));
         for directory in [&upper, &work] {
-            fs::create_dir_all(directory).map_err(tree::at(directory))?;
+            fs::create_dir_all(directory).map_err(tree::with_path(directory))?;
         }
         copy_attributes(&source.metadata()?, &upper)?;
         let lower = fd_path(source);
@@ -156,7 +156,7 @@ impl Root<'_> {
             white_out(&lower, &upper, path)
                 .with_context(|| format!("hide {}", layer.point.join(path).display()))?;
         }
-        rootfs::stack(
+        rootfs::mount_layers(
             [&lower].into_iter(),
             &[("upperdir", &upper), ("workdir", &work)],
             target,

@@ -175,9 +175,9 @@ fn compile_node(
 pub fn environment(rule: &Rule, type_: &Type, types: &Arc<TypeTable>) -> Environment {
     let is_optional = rule.optional_old_self == Some(true);
     let old = if is_optional { Type::Optional(type_.clone().into()) } else { type_.clone() };
-    Environment::new(Arc::clone(types) as Arc<dyn kontiki_cel::Types>)
-        .with("self", type_.clone())
-        .with("oldSelf", old)
+    Environment::new(Arc::clone(types) as Arc<dyn kontiki_cel::TypeProvider>)
+        .with_variable("self", type_.clone())
+        .with_variable("oldSelf", old)
 }
 
 fn compile_rule(

@@ -6,7 +6,7 @@ use kontiki_cel::Type;
 use serde_json::{Value, json};
 
 use crate::{
-    cel::{Returns, Scope},
+    cel::{ResultType, Scope},
     check::{At, Errors},
     kinds::common::{default, items_mut},
     names,
@@ -76,7 +76,7 @@ pub(super) fn check_match_resources(resources: &At<'_>, errors: &mut Errors) {
 pub(super) fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     let operations = rule.get("operations");
     check_wildcard_list(&operations, "operations", errors);
-    operations.each().for_each(|operation| operation.one_of(OPERATIONS, errors));
+    operations.elements().for_each(|operation| operation.one_of(OPERATIONS, errors));
     check_wildcard_list(&rule.get("apiGroups"), "API groups", errors);
     check_wildcard_list(&rule.get("apiVersions"), "API versions", errors);
     for version in rule.items("apiVersions").filter(|version| version.is_empty()) {
@@ -94,7 +94,7 @@ fn check_resource_names(resources: &At<'_>, errors: &mut Errors) {
     let mut resources_with_wildcard = BTreeSet::new();
     let mut subresources_with_wildcard = BTreeSet::new();
     let mut last_resource_is_specific = false;
-    for at in resources.each() {
+    for at in resources.elements() {
         let Some((resource, subresource)) = at.text().split_once('/') else {
             match at.text() {
                 "" => at.required("", errors),
@@ -123,7 +123,7 @@ fn check_resource_names(resources: &At<'_>, errors: &mut Errors) {
             subresources_with_wildcard.insert(subresource);
         }
     }
-    let has = |name: &str| resources.each().any(|at| at.text() == name);
+    let has = |name: &str| resources.elements().any(|at| at.text() == name);
     if has("*/*") && resources.len() > 1 {
         resources.invalid("if '*/*' is present, must not specify other resources", errors);
     }
@@ -138,7 +138,7 @@ fn check_resource_names(resources: &At<'_>, errors: &mut Errors) {
 fn check_wildcard_list(list: &At<'_>, description: &str, errors: &mut Errors) {
     if list.is_empty() {
         list.required("", errors);
-    } else if list.len() > 1 && list.each().any(|item| item.text() == "*") {
+    } else if list.len() > 1 && list.elements().any(|item| item.text() == "*") {
         list.invalid(format!("if '*' is present, must not specify other {description}"), errors);
     }
 }
@@ -157,7 +157,7 @@ pub(super) fn check_mutating_operations(resources: &At<'_>, errors: &mut Errors)
 pub(super) fn check_expression(
     expression: &At<'_>,
     scope: &Scope,
-    returns: Returns,
+    returns: ResultType,
     errors: &mut Errors,
 ) -> Option<Type> {
     scope.check(expression.text(), returns).map_err(|error| error.report(expression, errors)).ok()
@@ -165,15 +165,15 @@ pub(super) fn check_expression(
 
 /// Validates `matchConditions`.
 pub(super) fn check_conditions(conditions: &At<'_>, scope: &Scope, errors: &mut Errors) {
-    conditions.too_many(CONDITIONS_MAX, errors);
+    conditions.max_items(CONDITIONS_MAX, errors);
     let mut seen = BTreeSet::new();
-    for condition in conditions.each() {
+    for condition in conditions.elements() {
         let name = condition.get("name");
         let expression = condition.get("expression");
         if expression.text().trim().is_empty() {
             expression.required("", errors);
         } else {
-            check_expression(&expression, scope, Returns::Bool, errors);
+            check_expression(&expression, scope, ResultType::Bool, errors);
         }
         if name.must_be_set(errors) {
             names::qualified_name(name.text())

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::matching::{self, FAILURE_POLICIES, check_expression};
 use crate::{
-    cel::{Returns, Scope},
+    cel::{ResultType, Scope},
     check::{At, Errors},
     kinds::{
         common::{AGE, NAME, age, column, default, ensure_map, items, name},
@@ -18,7 +18,7 @@ use crate::{
     },
     names,
     object::{Pointer, meta, text},
-    selector::quoted,
+    selector::to_go_string,
     strategy::Column,
 };
 
@@ -49,14 +49,14 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
             validations.required(VALIDATION_OR_ANNOTATION_REQUIRED, errors);
             annotations.required(VALIDATION_OR_ANNOTATION_REQUIRED, errors);
         }
-        validations.each().for_each(|validation| check_validation(&validation, &scope, errors));
+        validations.elements().for_each(|validation| check_validation(&validation, &scope, errors));
         check_audit_annotations(&annotations, meta::name(object), &scope, errors);
-        scope.authorizer = false;
+        scope.has_authorizer = false;
         for message_expression in
-            validations.each().map(|validation| validation.get("messageExpression"))
+            validations.elements().map(|validation| validation.get("messageExpression"))
         {
             if !message_expression.text().trim().is_empty() {
-                check_expression(&message_expression, &scope, Returns::Text, errors);
+                check_expression(&message_expression, &scope, Returns::String, errors);
             }
         }
     },
@@ -76,13 +76,13 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         let mut scope = check_common(&spec, errors);
-        scope.constructs = true;
+        scope.has_mutation_types = true;
         matching::check_mutating_operations(&spec.get("matchConstraints"), errors);
         let mutations = spec.get("mutations");
         if mutations.is_empty() {
             mutations.required("mutations must contain at least one item", errors);
         }
-        for mutation in mutations.each() {
+        for mutation in mutations.elements() {
             let errors_before = errors.len();
             mutation.get("patchType").required_one_of(&["ApplyConfiguration", "JSONPatch"], errors);
             if errors.len() > errors_before {
@@ -99,15 +99,15 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
                     (false, true) => {
                         let other = mutation.get("patchType").text();
                         let detail = format!("must not be specified when patchType is {other}");
-                        at.quote(&json!(format!("{{{field}}}")), detail, errors);
+                        at.invalid_value(&json!(format!("{{{field}}}")), detail, errors);
                     }
                     (true, true) => {
                         let expression = at.get("expression");
                         if expression.must_be_set(errors) {
                             let returns = if field == "jsonPatch" {
-                                Returns::Patch
+                                Returns::JsonPatch
                             } else {
-                                Returns::Configuration
+                                Returns::ApplyConfiguration
                             };
                             check_expression(&expression, &scope, returns, errors);
                         }
@@ -132,7 +132,7 @@ pub static VALIDATING_ADMISSION_POLICY_BINDING: Kind = Kind {
             actions.required("at least one validation action is required", errors);
         }
         let mut seen = BTreeSet::new();
-        for action in actions.each() {
+        for action in actions.elements() {
             action.one_of(&["Audit", "Deny", "Warn"], errors);
             if !seen.insert(action.text().to_owned()) {
                 action.duplicate(errors);
@@ -248,7 +248,7 @@ fn check_common(spec: &At<'_>, errors: &mut Errors) -> Scope {
             // Declare an invalid variable as `dyn`, so that its error is reported once instead of
             // at every use.
             let type_ =
-                check_expression(&expression, &scope, Returns::Any, errors).unwrap_or(Type::Dyn);
+                check_expression(&expression, &scope, ResultType::Any, errors).unwrap_or(Type::Dyn);
             scope.declare(name.text(), type_);
         }
     }
@@ -264,7 +264,7 @@ fn check_api_version_part(
 ) {
     let reasons = rule(part);
     if !reasons.is_empty() {
-        version.quote(&json!(part), reasons.join(","), errors);
+        version.invalid_value(&json!(part), reasons.join(","), errors);
     }
 }
 
@@ -274,7 +274,7 @@ fn check_validation(validation: &At<'_>, scope: &Scope, errors: &mut Errors) {
     if expression.text().trim().is_empty() {
         expression.required("expression is not specified", errors);
     } else {
-        check_expression(&expression, scope, Returns::Bool, errors);
+        check_expression(&expression, scope, ResultType::Bool, errors);
     }
     for at in [&message_expression, &message] {
         if !at.is_empty() && at.text().trim().is_empty() {
@@ -295,14 +295,14 @@ fn check_audit_annotations(annotations: &At<'_>, name: &str, scope: &Scope, erro
         );
     }
     let mut seen = BTreeSet::new();
-    for annotation in annotations.each() {
+    for annotation in annotations.elements() {
         let key = annotation.get("key");
         let value = annotation.get("valueExpression");
         // The audit event's annotation key is prefixed with the policy name.
         let qualified_key = format!("{name}/{}", key.text());
         names::qualified_name(&qualified_key)
             .into_iter()
-            .for_each(|reason| key.quote(&json!(qualified_key), reason, errors));
+            .for_each(|reason| key.invalid_value(&json!(qualified_key), reason, errors));
         if !seen.insert(key.text().to_owned()) {
             key.duplicate(errors);
         }
@@ -314,7 +314,7 @@ fn check_audit_annotations(annotations: &At<'_>, name: &str, scope: &Scope, erro
                 errors,
             );
         } else {
-            check_expression(&value, scope, Returns::TextOrNull, errors);
+            check_expression(&value, scope, Returns::StringOrNull, errors);
         }
     }
 }
@@ -331,7 +331,7 @@ fn check_binding(object: &Value, errors: &mut Errors) {
         if has_both {
             name.forbidden(exclusive, errors);
         } else {
-            name.named(names::path_segment, errors);
+            name.validate_if_non_empty(names::path_segment, errors);
         }
         selector.label_selector(errors);
         if has_both {
@@ -358,7 +358,7 @@ fn cells(object: &Value, list: &str, now: jiff::Timestamp) -> Vec<Value> {
 fn format_param_ref(object: &Value) -> String {
     let reference = &object["spec"]["paramRef"];
     match (text(reference, "/namespace"), text(reference, "/name")) {
-        (_, "") if reference.get("selector").is_some() => quoted(&reference["selector"]),
+        (_, "") if reference.get("selector").is_some() => to_go_string(&reference["selector"]),
         (_, "") => "<unset>".to_owned(),
         ("", name) => format!("*/{name}"),
         (namespace, name) => format!("{namespace}/{name}"),

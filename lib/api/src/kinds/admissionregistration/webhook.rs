@@ -72,7 +72,7 @@ fn check(object: &Value, errors: &mut Errors) {
         let name = webhook.get("name");
         if name.must_be_set(errors) {
             let errors_before = errors.len();
-            name.named(names::dns_subdomain, errors);
+            name.validate_if_non_empty(names::dns_subdomain, errors);
             if errors.len() == errors_before && name.text().split('.').count() < 3 {
                 name.invalid(
                     "should be a domain with at least three segments separated by dots",

@@ -41,7 +41,7 @@ pub(super) fn check(conversion: &Value, errors: &mut Errors) {
 pub(super) fn check_ca_bundle(conversion: &Value, errors: &mut Errors) {
     let bundle = At::new(conversion, "spec.conversion").get("webhook.clientConfig.caBundle");
     if let Some(detail) =
-        ca_bundle::problem(conversion).filter(|_| conversion["strategy"] == "Webhook")
+        ca_bundle::validation_error(conversion).filter(|_| conversion["strategy"] == "Webhook")
     {
         bundle.with_path("spec.conversion.webhookClientConfig.caBundle").invalid(detail, errors);
     }

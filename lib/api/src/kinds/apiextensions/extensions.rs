@@ -37,7 +37,7 @@ pub(super) fn check(node: &SchemaNode<'_>, errors: &mut Errors) {
         node.get("x-kubernetes-validations").unwrap_or(&Value::Null),
         node.keyword_path("x-kubernetes-validations"),
     );
-    rules.each().for_each(|rule| check_rule(node, &rule, errors));
+    rules.elements().for_each(|rule| check_rule(node, &rule, errors));
 }
 
 fn require_type(node: &SchemaNode<'_>, type_: &str, detail: &str, errors: &mut Errors) {
@@ -102,7 +102,9 @@ fn check_set_items(items: &At<'_>, errors: &mut Errors) {
         "array" if list_type.is_set() && list_type.text() != "atomic" => {
             list_type.invalid(detail, errors)
         }
-        "object" if map_type.text() != "atomic" => map_type.quote(list_type.value, detail, errors),
+        "object" if map_type.text() != "atomic" => {
+            map_type.invalid_value(list_type.value, detail, errors)
+        }
         _ => {}
     }
 }
@@ -122,7 +124,7 @@ fn check_list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
         );
     }
     let mut seen = BTreeSet::new();
-    for key in keys.each() {
+    for key in keys.elements() {
         let property = &items.value["properties"][key.text()];
         if property.is_null() {
             keys.invalid("entries must all be names of item properties", errors);
@@ -143,7 +145,7 @@ fn check_list_map(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
 fn check_keys_required(items: &At<'_>, keys: &At<'_>, errors: &mut Errors) {
     let detail = "this property is in x-kubernetes-list-map-keys, so it";
     let required: BTreeSet<_> = items.items("required").map(|name| name.text()).collect();
-    for key in keys.each().map(|key| key.text()) {
+    for key in keys.elements().map(|key| key.text()) {
         let property =
             At::new(&items.value["properties"][key], format!("{}.properties[{key}]", items.path));
         if property.is_set() && !required.contains(key) && property.get("default").is_absent() {

@@ -39,8 +39,8 @@ const RESERVED_GROUP: &str = "kontiki.io";
 pub const CUSTOM_RESOURCE_DEFINITION: Kind = Kind {
     metadata_kept_by_status: crate::strategy::USER_METADATA,
     defaults: set_defaults,
-    create: |object, _| record_storage_version(object),
-    update: |new, _| record_storage_version(new),
+    prepare_for_create: |object, _| record_storage_version(object),
+    prepare_for_update: |new, _| record_storage_version(new),
     complete_status: |new, _, _| {
         if items(new, "/status/storedVersions").next().is_none() {
             record_storage_version(new);
@@ -102,7 +102,7 @@ fn record_storage_version(object: &mut Value) {
 /// Formats in the schemas that are unknown and therefore not enforced.
 fn unrecognized_formats(object: &Value) -> BTreeSet<String> {
     fn collect(schema: &Schema, unrecognized: &mut BTreeSet<String>) {
-        let format = &schema.checks.format;
+        let format = &schema.constraints.format;
         if !format.is_empty() && !formats::is_known(&schema.type_, format) {
             unrecognized.insert(format.clone());
         }
@@ -145,7 +145,7 @@ fn validate(object: &Value, errors: &mut Errors) {
     versions::check_shared(&versions, errors);
     conversion::check(spec.get("conversion").value, errors);
     validate_stored_versions(&root.get("status.storedVersions"), &versions, errors);
-    match Approval::of(object) {
+    match Approval::from_crd(object) {
         Some(Approval::Missing(detail)) => errors.push(FieldError::required(
             format!("metadata.annotations[{APPROVAL_ANNOTATION}]"),
             detail,
@@ -172,19 +172,19 @@ fn validate(object: &Value, errors: &mut Errors) {
 /// spec.
 fn validate_stored_versions(stored: &At<'_>, versions: &At<'_>, errors: &mut Errors) {
     if stored.is_empty() {
-        return stored.quote(&Value::Null, "must have at least one stored version", errors);
+        return stored.invalid_value(&Value::Null, "must have at least one stored version", errors);
     }
     for name in versions
-        .each()
+        .elements()
         .filter(|version| version.value["storage"] == true)
         .map(|version| version.get("name").text())
     {
-        if !stored.each().any(|stored| stored.text() == name) {
+        if !stored.elements().any(|stored| stored.text() == name) {
             stored.invalid(format!("must have the storage version {name}"), errors);
         }
     }
-    for stored in stored.each().filter(|stored| {
-        !versions.each().any(|version| version.get("name").text() == stored.text())
+    for stored in stored.elements().filter(|stored| {
+        !versions.elements().any(|version| version.get("name").text() == stored.text())
     }) {
         let name = stored.text();
         stored.invalid(
@@ -248,7 +248,7 @@ fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
             errors.push(FieldError::invalid(path, &value.into(), "field is immutable"));
         }
     }
-    if established && ca_bundle::problem(&old["spec"]["conversion"]).is_none() {
+    if established && ca_bundle::validation_error(&old["spec"]["conversion"]).is_none() {
         conversion::check_ca_bundle(&new["spec"]["conversion"], errors);
     }
     // Ratcheting: tolerate existing schema errors, or an upgrade with stricter validation would
@@ -325,8 +325,10 @@ mod tests {
         let mut versions = crd()["spec"]["versions"].clone();
         versions[0]["storage"] = json!(false);
         versions[0]["schema"] = Value::Null;
-        let quoted =
-            crate::internal::quote("[]apiextensions.CustomResourceDefinitionVersion", &versions);
+        let quoted = crate::internal::format_value(
+            "[]apiextensions.CustomResourceDefinitionVersion",
+            &versions,
+        );
         check(
             |object| object["spec"]["versions"][0]["storage"] = json!(false),
             &[

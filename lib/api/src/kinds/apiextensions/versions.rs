@@ -42,7 +42,7 @@ const SETTINGS: [VersionSetting; 4] = [
         field: "additionalPrinterColumns",
         top_level_field: "additionalPrinterColumns",
         check: |columns, _, errors| {
-            columns.each().for_each(|column| check_column(&column, errors));
+            columns.elements().for_each(|column| check_column(&column, errors));
         },
     },
     VersionSetting {
@@ -54,38 +54,39 @@ const SETTINGS: [VersionSetting; 4] = [
 
 /// Validates `spec.versions`, except for the settings that all versions share.
 pub(super) fn check(versions: &At<'_>, errors: &mut Errors) {
-    for version in versions.each() {
+    for version in versions.elements() {
         let schema = version.get("schema.openAPIV3Schema");
         if schema.is_absent() {
             schema.required("", errors);
         }
     }
     let shared = SETTINGS.map(|setting| is_shared(versions, setting.field));
-    for version in versions.each() {
+    for version in versions.elements() {
         check_name(&version.get("name"), errors);
         check_deprecation(&version, errors);
         for (setting, _) in SETTINGS.iter().zip(shared).filter(|(_, shared)| !shared) {
             (setting.check)(&version.get(setting.field), version.value, errors);
         }
     }
-    let names: BTreeSet<_> = versions.each().map(|version| version.get("name").text()).collect();
+    let names: BTreeSet<_> =
+        versions.elements().map(|version| version.get("name").text()).collect();
     if names.len() != versions.len() {
         reject_versions(versions, "must contain unique version names", errors);
     }
-    if versions.each().filter(|version| version.value["storage"] == true).count() != 1 {
+    if versions.elements().filter(|version| version.value["storage"] == true).count() != 1 {
         reject_versions(
             versions,
             "must have exactly one version marked as storage version",
             errors,
         );
     }
-    let Some(first) = versions.each().next() else { return };
+    let Some(first) = versions.elements().next() else { return };
     check_name(&first.get("name").with_path("spec.version"), errors);
 }
 
 /// Validates the settings that all versions share. Kubernetes checks them after `spec.names`.
 pub(super) fn check_shared(versions: &At<'_>, errors: &mut Errors) {
-    let Some(first) = versions.each().next() else { return };
+    let Some(first) = versions.elements().next() else { return };
     for setting in SETTINGS.iter().filter(|setting| is_shared(versions, setting.field)) {
         let path = format!("spec.{}", setting.top_level_field);
         (setting.check)(&first.get(setting.field).with_path(path), first.value, errors);
@@ -95,7 +96,7 @@ pub(super) fn check_shared(versions: &At<'_>, errors: &mut Errors) {
 /// Whether all versions have the same value in `field`. An empty list equals an absent one.
 fn is_shared(versions: &At<'_>, field: &str) -> bool {
     let mut values = versions
-        .each()
+        .elements()
         .map(|version| version.get(field).value)
         .map(|value| if *value == json!([]) { &Value::Null } else { value });
     let first = values.next();
@@ -207,7 +208,7 @@ fn check_selectable_fields(fields: &At<'_>, version: &Value, errors: &mut Errors
         return;
     };
     let mut seen = BTreeSet::new();
-    for path in fields.each().map(|field| field.get("jsonPath")) {
+    for path in fields.elements().map(|field| field.get("jsonPath")) {
         if !path.must_be_set(errors) {
             continue;
         }
@@ -234,6 +235,6 @@ fn check_selectable_fields(fields: &At<'_>, version: &Value, errors: &mut Errors
         }
     }
     if seen.len() > SELECTABLE_FIELDS_MAX {
-        fields.too_many(SELECTABLE_FIELDS_MAX, errors);
+        fields.max_items(SELECTABLE_FIELDS_MAX, errors);
     }
 }

@@ -13,21 +13,21 @@ use crate::{
 };
 
 /// Reason and message of the `Available` condition of a local APIService.
-#[deprecated(note = "LOCAL=>LOCAL_AVAILABLE_CONDITION")]
-pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
+pub const LOCAL_AVAILABLE_CONDITION: (&str, &str) =
+    ("Local", "Local APIServices are always available");
 
 pub static API_SERVICE: Kind = Kind {
-    name: names::path_segment,
+    validate_name: names::path_segment,
     metadata_kept_by_status: crate::strategy::USER_METADATA,
     defaults: |object| {
         if let Some(service) = object.at_mut("/spec/service").and_then(Value::as_object_mut) {
             default(service, "port", 443);
         }
     },
-    create: |object, now| {
+    prepare_for_create: |object, now| {
         // A local APIService is always available.
         if !object["spec"]["service"].is_object() {
-            let (reason, message) = LOCAL;
+            let (reason, message) = LOCAL_AVAILABLE_CONDITION;
             set_condition(object, "Available", "True", reason, message, now);
         }
     },
@@ -49,13 +49,17 @@ pub static API_SERVICE: Kind = Kind {
         if group.is_empty() && version.text() != "v1" {
             group.required("only v1 may have an empty group and it better be legacy kube", errors);
         }
-        group.named(names::dns_subdomain, errors);
+        group.validate_if_non_empty(names::dns_subdomain, errors);
         version.validate_with(names::dns_1035_label, errors);
         for (field, limit) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1_000)] {
             let at = spec.get(field);
             let number = at.number().unwrap_or(0);
             if !(1..=limit).contains(&number) {
-                at.quote(&json!(number), format!("must be positive and less than {limit}"), errors);
+                at.invalid_value(
+                    &json!(number),
+                    format!("must be positive and less than {limit}"),
+                    errors,
+                );
             }
         }
         let service = spec.get("service");

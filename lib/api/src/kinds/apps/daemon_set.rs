@@ -46,7 +46,7 @@ pub static DAEMON_SET: Kind = Kind {
             default(rolling, "maxSurge", 0);
         }
     },
-    create: |object, _now| {
+    prepare_for_create: |object, _now| {
         object["status"] = json!({
             "currentNumberScheduled": 0,
             "numberMisscheduled": 0,
@@ -59,7 +59,7 @@ pub static DAEMON_SET: Kind = Kind {
         object["metadata"]["annotations"][TEMPLATE_GENERATION_ANNOTATION] =
             json!(generation.max(1).to_string());
     },
-    update: |new, old| {
+    prepare_for_update: |new, old| {
         let old_generation: i64 = meta::annotation(old, TEMPLATE_GENERATION_ANNOTATION)
             .and_then(|text| text.parse().ok())
             .unwrap_or(1);
@@ -134,7 +134,7 @@ pub static DAEMON_SET: Kind = Kind {
 fn check(object: &Value, errors: &mut Errors) {
     let spec = At::root(object).get("spec");
     let selector = spec.get("selector");
-    if selector.is_label_selector(errors) {
+    if selector.check_label_selector(errors) {
         validate::selector_matches_template(&spec, errors);
     }
     if selector.is_set()

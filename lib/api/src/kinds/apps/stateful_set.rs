@@ -37,9 +37,11 @@ const IMMUTABLE_SPEC_DETAIL: &str = "updates to statefulset spec for fields othe
                          forbidden";
 
 pub static STATEFUL_SET: Kind = Kind {
-    name: names::dns_label,
+    validate_name: names::dns_label,
     defaults: set_defaults,
-    create: |object, _now| object["status"] = json!({"replicas": 0, "availableReplicas": 0}),
+    prepare_for_create: |object, _now| {
+        object["status"] = json!({"replicas": 0, "availableReplicas": 0})
+    },
     validate: check,
     validate_update: |new, old, errors| {
         errors.retain(applies_to_update);
@@ -156,7 +158,7 @@ fn check(object: &Value, errors: &mut Errors) {
     for field in ["replicas", "minReadySeconds", "ordinals.start"] {
         spec.get(field).not_negative(errors);
     }
-    spec.get("serviceName").named(names::dns_label, errors);
+    spec.get("serviceName").validate_if_non_empty(names::dns_label, errors);
     for template in spec.items("volumeClaimTemplates") {
         claim::check_spec(&template.get("spec"), errors);
     }
@@ -165,7 +167,7 @@ fn check(object: &Value, errors: &mut Errors) {
     if !selector.must_be_set(errors) {
         validate::selector_matches_template(&spec, errors);
     } else {
-        is_valid_selector = selector.is_label_selector(errors);
+        is_valid_selector = selector.check_label_selector(errors);
         if selector.get("matchLabels").is_empty() && selector.get("matchExpressions").is_empty() {
             selector.invalid("empty selector is invalid for statefulset", errors);
         }

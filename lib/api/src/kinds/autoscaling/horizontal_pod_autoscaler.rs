@@ -29,7 +29,9 @@ pub static HORIZONTAL_POD_AUTOSCALER_V1: Kind = Kind {
 /// v2, the storage version.
 pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     defaults: set_defaults,
-    create: |object, _now| object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null}),
+    prepare_for_create: |object, _now| {
+        object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null})
+    },
     validate: |object, errors| check(object, &Value::Null, errors),
     validate_on_create_only: true,
     validate_update: check,
@@ -115,7 +117,7 @@ fn check(object: &Value, old: &Value, errors: &mut Errors) {
         .number()
         .is_some_and(|min_replicas| max_replicas.number().unwrap_or(0) < min_replicas)
     {
-        max_replicas.quote(
+        max_replicas.invalid_value(
             &json!(max_replicas.number().unwrap_or(0)),
             "must be greater than or equal to `minReplicas`",
             errors,
@@ -172,12 +174,12 @@ fn check_scaling_rules(rules: &At<'_>, errors: &mut Errors) {
     if policies.is_empty() {
         policies.required("must specify at least one Policy", errors);
     }
-    for policy in policies.each() {
+    for policy in policies.elements() {
         policy.get("type").string_one_of(&["Percent", "Pods"], errors);
         for field in ["value", "periodSeconds"].map(|field| policy.get(field)) {
             let number = field.number().unwrap_or(0);
             if number <= 0 {
-                field.quote(&json!(number), "must be greater than zero", errors);
+                field.invalid_value(&json!(number), "must be greater than zero", errors);
             }
         }
         let period = policy.get("periodSeconds");

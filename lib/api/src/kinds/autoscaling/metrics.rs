@@ -79,7 +79,7 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
                 if container.is_empty() {
                     container.required("must specify a container", errors);
                 }
-                container.named(names::dns_label, errors);
+                container.validate_if_non_empty(names::dns_label, errors);
             }
         }
         _ => {
@@ -90,7 +90,7 @@ fn check_source(field: &str, source: &At<'_>, errors: &mut Errors) {
             if metric.is_empty() {
                 metric.required("must specify a metric name", errors);
             }
-            metric.named(names::path_segment, errors);
+            metric.validate_if_non_empty(names::path_segment, errors);
         }
     }
     check_target(&target, errors);

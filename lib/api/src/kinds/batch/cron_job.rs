@@ -22,7 +22,7 @@ use crate::{
 const NAME_LENGTH_MAX: usize = 52;
 
 pub static CRON_JOB: Kind = Kind {
-    name: |name| {
+    validate_name: |name| {
         let mut reasons = names::dns_subdomain(name);
         if name.len() > NAME_LENGTH_MAX {
             reasons.push("must be no more than 52 characters".to_owned());

@@ -22,7 +22,7 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let success = spec.get("successPolicy");
     let replacement = spec.get("podReplacementPolicy");
     if failure.is_set() {
-        failure.get("rules").too_many(RULES_MAX, errors);
+        failure.get("rules").max_items(RULES_MAX, errors);
         for rule in failure.items("rules") {
             check_failure_rule(spec, &rule, errors);
         }
@@ -60,8 +60,8 @@ fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
     if codes.is_set() {
         check_exit_codes(spec, &codes, errors);
     }
-    conditions.too_many(PATTERNS_MAX, errors);
-    for pattern in conditions.each() {
+    conditions.max_items(PATTERNS_MAX, errors);
+    for pattern in conditions.elements() {
         let type_ = pattern.get("type");
         names::qualified_name(type_.text())
             .into_iter()
@@ -106,11 +106,11 @@ fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
     if values.is_empty() {
         values.invalid("at least one value is required", errors);
     }
-    values.too_many(EXIT_CODES_MAX, errors);
+    values.max_items(EXIT_CODES_MAX, errors);
     let mut seen = BTreeSet::new();
     let mut last = i64::MIN;
     let mut ordered = true;
-    for value in values.each() {
+    for value in values.elements() {
         let code = value.number().unwrap_or(0);
         if codes.get("operator").text() == "In" && code == 0 {
             value.invalid("must not be 0 for the In operator", errors);
@@ -134,9 +134,9 @@ fn check_success_policy(spec: &At<'_>, policy: &At<'_>, errors: &mut Errors) {
             errors,
         );
     }
-    rules.too_many(RULES_MAX, errors);
+    rules.max_items(RULES_MAX, errors);
     let completions = spec.get("completions").number().unwrap_or(0);
-    for rule in rules.each() {
+    for rule in rules.elements() {
         let count = rule.get("succeededCount");
         let indexes = rule.get("succeededIndexes");
         if count.is_absent() && indexes.is_absent() {

@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::{failure_policy, job_status};
 use crate::{
-    check::{At, Errors, has_condition, selects, validate},
+    check::{At, Errors, has_condition, selector_matches, validate},
     duration,
     kinds::{
         common::{
@@ -50,23 +50,23 @@ pub static JOB: Kind = Kind {
             set_spec_defaults(spec);
         }
     },
-    create: |object, _now| generate_selector(object),
+    prepare_for_create: |object, _now| generate_selector(object),
     validate: |object, errors| {
         check_generated_selector(object, errors);
         let spec = At::root(object).get("spec");
         check_spec(&spec, errors);
         let selector = spec.get("selector");
-        if !selector.must_be_set(errors) || selector.is_label_selector(errors) {
+        if !selector.must_be_set(errors) || selector.check_label_selector(errors) {
             validate::selector_matches_template(&spec, errors);
         }
         check_pod_hostnames(object, errors);
     },
-    update: |new, old| gang::restore_scheduling_group(new, old, "/spec/template/spec"),
+    prepare_for_update: |new, old| gang::restore_scheduling_group(new, old, "/spec/template/spec"),
     validate_update: check_update,
     validate_version: gang::check_job_annotation,
     validate_status: job_status::check,
-    fields: &["status.successful"],
-    selected_parts: Some(&["status.succeeded"]),
+    selectable_fields: &["status.successful"],
+    selector_paths: Some(&["status.succeeded"]),
     field_value: |object, _path| object["status"]["succeeded"].as_i64().unwrap_or(0).to_string(),
     warnings: |object, old| {
         warnings::for_workload_name(object, old)
@@ -203,7 +203,7 @@ fn check_generated_selector(object: &Value, errors: &mut Errors) {
         .map(|(label, value)| (label.to_owned(), json!(value)))
         .collect::<serde_json::Map<_, _>>()
         .into();
-    if !selects(spec.get("selector").value, &expected) {
+    if !selector_matches(spec.get("selector").value, &expected) {
         spec.get("selector").invalid("`selector` not auto-generated", errors);
     }
 }

@@ -43,7 +43,7 @@ fn check(object: &Value, errors: &mut Errors) {
             let ip = address.get("ip");
             let node = address.get("nodeName");
             cidr::check_address(&ip, errors);
-            address.get("hostname").named(names::dns_label, errors);
+            address.get("hostname").validate_if_non_empty(names::dns_label, errors);
             if node.is_set() {
                 node.validate_with(names::dns_subdomain, errors);
             }
@@ -53,7 +53,7 @@ fn check(object: &Value, errors: &mut Errors) {
         for port in subset.items("ports") {
             match has_multiple_ports {
                 true => port.get("name").require_valid_name(names::dns_label, errors),
-                false => port.get("name").named(names::dns_label, errors),
+                false => port.get("name").validate_if_non_empty(names::dns_label, errors),
             }
             port.get("port").port(errors);
             port.get("protocol").required_one_of(&["SCTP", "TCP", "UDP"], errors);
@@ -67,7 +67,8 @@ fn check(object: &Value, errors: &mut Errors) {
 /// Rejects malformed, unspecified, loopback and link-local endpoint IPs, including their
 /// non-canonical forms.
 pub fn check_address(at: &At<'_>, errors: &mut Errors) {
-    let Some(address) = cidr::decimal(at.text()).or_else(|| at.text().parse().ok()) else {
+    let Some(address) = cidr::parse_decimal_ipv4(at.text()).or_else(|| at.text().parse().ok())
+    else {
         return at.invalid_string("must be a valid IP address", errors);
     };
     // Treat an IPv4-mapped IPv6 address as the IPv4 address that it reaches.

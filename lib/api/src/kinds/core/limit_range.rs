@@ -23,7 +23,7 @@ pub static LIMIT_RANGE: Kind = Kind {
             copy_missing(limit, "min", "defaultRequest");
         }
     },
-    create: |object, _| {
+    prepare_for_create: |object, _| {
         if meta::name(object).is_empty() {
             let uid = meta::uid(object).to_owned();
             meta::set(object, "name", uid);
@@ -100,7 +100,7 @@ fn check(object: &Value, errors: &mut Errors) {
 
 fn check_resource_names(limit: &At<'_>, field: &str, errors: &mut Errors) {
     let is_compute_limit = matches!(limit.get("type").text(), "Pod" | "Container");
-    for (name, at) in limit.members(field) {
+    for (name, at) in limit.entries(field) {
         if is_compute_limit {
             requirements::check_container_resource_name(name, &at, errors);
         } else {
@@ -169,7 +169,7 @@ const ORDER_CONSTRAINTS: [OrderConstraint; 6] = [
 fn check_quantities(limit: &At<'_>, errors: &mut Errors) {
     let fields = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
     let resources: BTreeSet<&str> =
-        fields.iter().flat_map(|field| limit.members(field)).map(|(name, _)| name).collect();
+        fields.iter().flat_map(|field| limit.entries(field)).map(|(name, _)| name).collect();
     for resource in resources {
         let quantity = |field: &str| {
             let value = limit.get(field).value.get(resource)?;
@@ -199,7 +199,7 @@ fn check_quantities(limit: &At<'_>, errors: &mut Errors) {
             }
         }
         if let Some((value, ratio)) = quantity("maxLimitRequestRatio")
-            && ratio < Quantity::from_whole(1)
+            && ratio < Quantity::from_integer(1)
         {
             At::new(value, at("maxLimitRequestRatio"))
                 .invalid(format!("ratio {} is less than 1", quantity_text(value)), errors);

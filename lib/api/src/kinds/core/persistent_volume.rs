@@ -9,7 +9,9 @@ use crate::{
     field::FieldError,
     internal,
     kinds::{
-        common::{AGE, NAME, age, column, default, ensure_map, items, items_mut, keep, name},
+        common::{
+            AGE, NAME, age, column, default, ensure_map, items, items_mut, name, restore_field,
+        },
         kind::Kind,
         pod::check_node_selector,
         volume::{claim, sources},
@@ -77,7 +79,7 @@ pub static PERSISTENT_VOLUME: Kind = Kind {
             default(status, "phase", "Pending");
         }
     },
-    create: |object, now| {
+    prepare_for_create: |object, now| {
         object["status"] = json!({"phase": "Pending", "lastPhaseTransitionTime": meta::time(now)});
     },
     complete_status: set_phase_transition_time,
@@ -134,7 +136,7 @@ fn set_phase_transition_time(new: &mut Value, old: &Value, now: Timestamp) {
     let new_time = &new["status"][FIELD];
     let old_time = &old["status"][FIELD];
     if phase_unchanged && new_time.is_null() {
-        keep(&mut new["status"], &old["status"], FIELD);
+        restore_field(&mut new["status"], &old["status"], FIELD);
     } else if !phase_unchanged && (new_time.is_null() || new_time == old_time) {
         new["status"][FIELD] = json!(meta::time(now));
     }
@@ -158,21 +160,21 @@ fn check(object: &Value, errors: &mut Errors) {
     if capacity.get("storage").is_absent() || capacity.len() > 1 {
         errors.push(FieldError::not_supported(&capacity.path, capacity.value, &["storage"]));
     }
-    for (_, quantity) in spec.members("capacity") {
+    for (_, quantity) in spec.entries("capacity") {
         claim::check_capacity(&quantity, errors);
         claim::check_positive(&quantity, errors);
     }
     spec.get("persistentVolumeReclaimPolicy").one_of(&["Delete", "Recycle", "Retain"], errors);
     check_affinity(&spec, errors);
     check_sources(&spec, errors);
-    spec.get("storageClassName").named(names::dns_subdomain, errors);
+    spec.get("storageClassName").validate_if_non_empty(names::dns_subdomain, errors);
     spec.get("volumeMode").one_of(&["Block", "Filesystem"], errors);
     let attributes = spec.get("volumeAttributesClassName");
     if attributes.is_set() {
         if attributes.is_empty() {
             attributes.required("an empty string is disallowed", errors);
         }
-        attributes.named(names::dns_subdomain, errors);
+        attributes.validate_if_non_empty(names::dns_subdomain, errors);
         if spec.get("csi").is_absent() {
             spec.get("csi")
                 .required("has to be specified when using volumeAttributesClassName", errors);
@@ -272,7 +274,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
     };
     if source(new) != source(old) {
         let difference =
-            internal::difference("core.PersistentVolumeSource", &old["spec"], &new["spec"]);
+            internal::unified_diff("core.PersistentVolumeSource", &old["spec"], &new["spec"]);
         At::new(&Value::Null, "spec.persistentvolumesource").forbidden(
             format!("spec.persistentvolumesource is immutable after creation\n{difference}"),
             errors,

@@ -45,11 +45,11 @@ pub static PERSISTENT_VOLUME_CLAIM: Kind = Kind {
             default(status, "phase", "Pending");
         }
     },
-    create: |object, _now| {
+    prepare_for_create: |object, _now| {
         object["status"] = json!({"phase": "Pending"});
         normalize_data_source(object, None);
     },
-    update: |new, old| normalize_data_source(new, Some(old)),
+    prepare_for_update: |new, old| normalize_data_source(new, Some(old)),
     validate: |object, errors| claim::check_spec(&At::root(object).get("spec"), errors),
     validate_update: check_update,
     validate_status: |new, _old, errors| check_status(&At::root(new).get("status"), errors),
@@ -155,7 +155,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
         copy_spec_field(&mut expected, new, "volumeAttributesClassName");
     }
     if !specs_equal_except(&updated, &expected, &[]) {
-        let difference = internal::difference(
+        let difference = internal::unified_diff(
             "core.PersistentVolumeClaimSpec",
             &expected["spec"],
             &updated["spec"],
@@ -163,7 +163,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
         spec.forbidden(format!("{IMMUTABLE_SPEC}\n{difference}"), errors);
     }
     let size = |object: &Value, pointer: &str| {
-        text(object, pointer).parse::<Quantity>().unwrap_or(Quantity::from_whole(0))
+        text(object, pointer).parse::<Quantity>().unwrap_or(Quantity::from_integer(0))
     };
     let requests = "/spec/resources/requests/storage";
     if size(new, requests) < size(old, requests)
@@ -214,9 +214,9 @@ fn may_set_storage_class(new: &Value, old: &Value, errors: &mut Errors) -> bool 
 
 /// Validates the capacity and resize fields of a PVC's status.
 fn check_status(status: &At<'_>, errors: &mut Errors) {
-    status.members("capacity").for_each(|(_, quantity)| claim::check_capacity(&quantity, errors));
+    status.entries("capacity").for_each(|(_, quantity)| claim::check_capacity(&quantity, errors));
     let statuses = status.get("allocatedResourceStatuses");
-    for (resource, resize) in status.members("allocatedResourceStatuses") {
+    for (resource, resize) in status.entries("allocatedResourceStatuses") {
         check_resource_name(resource, &statuses, errors);
         if !RESIZE_STATUSES.contains(&resize.text()) {
             errors.push(FieldError::not_supported(
@@ -226,7 +226,7 @@ fn check_status(status: &At<'_>, errors: &mut Errors) {
             ));
         }
     }
-    for (resource, quantity) in status.members("allocatedResources") {
+    for (resource, quantity) in status.entries("allocatedResources") {
         if check_resource_name(resource, &status.get("allocatedResources"), errors) {
             claim::check_capacity(&quantity, errors);
         }
@@ -239,7 +239,7 @@ fn check_resource_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let errors_before = errors.len();
     names::qualified_name(name)
         .into_iter()
-        .for_each(|reason| at.quote(&json!(name), reason, errors));
+        .for_each(|reason| at.invalid_value(&json!(name), reason, errors));
     if errors.len() == errors_before
         && name != "storage"
         && (!name.contains('/') || name.contains("kubernetes.io/"))

@@ -22,13 +22,13 @@ const COMPUTE_RESOURCES: [&str; 6] =
 /// Validates `scopes` and `scopeSelector`.
 pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let scopes = spec.get("scopes");
-    for scope in scopes.each() {
+    for scope in scopes.elements() {
         if !STANDARD_SCOPES.contains(&scope.text()) {
             scopes.invalid("unsupported scope", errors);
         }
         check_resources(spec, scope.text(), &scopes, errors);
     }
-    let names: Vec<&str> = scopes.each().map(|scope| scope.text()).collect();
+    let names: Vec<&str> = scopes.elements().map(|scope| scope.text()).collect();
     check_conflicts(&names, &scopes, errors);
     check_selector(spec, errors);
 }
@@ -45,7 +45,7 @@ fn check_conflicts(names: &[&str], at: &At<'_>, errors: &mut Errors) {
 }
 
 fn check_resources(spec: &At<'_>, scope: &str, at: &At<'_>, errors: &mut Errors) {
-    for (resource, _) in spec.members("hard") {
+    for (resource, _) in spec.entries("hard") {
         let is_tracked = match scope {
             "Terminating"
             | "NotTerminating"
@@ -70,7 +70,7 @@ fn check_selector(spec: &At<'_>, errors: &mut Errors) {
     // Kubernetes omits the list index from these error paths.
     let at = spec.get("scopeSelector.matchExpressions");
     let mut names = Vec::new();
-    for requirement in at.each() {
+    for requirement in at.elements() {
         let field =
             |name: &str| At::new(requirement.get(name).value, format!("{}.{name}", at.path));
         let scope = field("scopeName");

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::{
-    check::{At, Errors, selects},
+    check::{At, Errors, selector_matches},
     kinds::{
         common::{AGE, NAME, age, column, default, ensure_map, format_map, name},
         deployment::template_cells,
@@ -33,10 +33,10 @@ pub static REPLICATION_CONTROLLER: Kind = Kind {
             default(metadata, "labels", labels);
         }
     },
-    create: |object, _now| object["status"] = json!({"replicas": 0}),
+    prepare_for_create: |object, _now| object["status"] = json!({"replicas": 0}),
     validate: check,
     validate_status: |new, _old, errors| replica_set::check_status(new, errors),
-    fields: &["status.replicas"],
+    selectable_fields: &["status.replicas"],
     field_value: |object, _path| object["status"]["replicas"].as_i64().unwrap_or(0).to_string(),
     warnings: |object, old| warnings::for_workload(object, old, "spec.template"),
     columns: &[
@@ -80,7 +80,9 @@ fn check(object: &Value, errors: &mut Errors) {
         return template.required("", errors);
     }
     let labels = template.get("metadata.labels");
-    if !selector.is_empty() && !selects(&json!({ "matchLabels": selector.value }), labels.value) {
+    if !selector.is_empty()
+        && !selector_matches(&json!({ "matchLabels": selector.value }), labels.value)
+    {
         labels.invalid("`selector` does not match template `labels`", errors);
     }
     errors.extend(validate_long_running_template(

@@ -64,10 +64,10 @@ pub static RESOURCE_QUOTA: Kind = Kind {
 };
 
 fn check_resource_list(parent: &At<'_>, field: &str, errors: &mut Errors) {
-    for (resource, value) in parent.members(field) {
+    for (resource, value) in parent.entries(field) {
         requirements::check_name(resource, &value, errors);
         if !resource.contains('/') && !quota_scopes::is_standard(resource) {
-            value.quote(&json!(resource), "must be a standard resource for quota", errors);
+            value.invalid_value(&json!(resource), "must be a standard resource for quota", errors);
         }
         let parsed = validate::quantity(value.value, &value.path, errors);
         let must_be_integer =

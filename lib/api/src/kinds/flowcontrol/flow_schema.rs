@@ -64,7 +64,7 @@ pub static FLOW_SCHEMA: Kind = Kind {
         if level.is_empty() {
             level.required("must reference a priority level", errors);
         }
-        level.named(names::dns_subdomain, errors);
+        level.validate_if_non_empty(names::dns_subdomain, errors);
         spec.items("rules").for_each(|rule| check_rule(&rule, errors));
     },
     columns: &[
@@ -94,7 +94,7 @@ pub static FLOW_SCHEMA: Kind = Kind {
         ]
     },
     // Sort rows in the order in which schemas are matched against requests.
-    rank: precedence,
+    row_rank: precedence,
     ..Kind::WITH_GENERATION_AND_STATUS
 };
 
@@ -107,7 +107,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
     if subjects.is_empty() {
         subjects.required("subjects must contain at least one value", errors);
     }
-    subjects.each().for_each(|subject| check_subject(&subject, errors));
+    subjects.elements().for_each(|subject| check_subject(&subject, errors));
     if rule.get("resourceRules").is_empty() && rule.get("nonResourceRules").is_empty() {
         rule.required(
             "at least one of resourceRules and nonResourceRules has to be non-empty",
@@ -134,7 +134,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
             let namespaces = rule.get("namespaces");
             check_wildcard_list(&namespaces, detail, "namespaces", errors);
             for namespace in namespaces
-                .each()
+                .elements()
                 .filter(|namespace| !has_wildcard(&namespaces) && !namespace.is_absent())
             {
                 for reason in names::dns_label(namespace.text()) {
@@ -155,7 +155,7 @@ fn check_rule(rule: &At<'_>, errors: &mut Errors) {
             "non-resource URLs",
             errors,
         );
-        urls.each().filter(|_| !has_wildcard(&urls)).for_each(|url| check_url(&url, errors));
+        urls.elements().filter(|_| !has_wildcard(&urls)).for_each(|url| check_url(&url, errors));
     }
 }
 
@@ -194,20 +194,20 @@ fn check_service_account(service_account: &At<'_>, errors: &mut Errors) {
     if namespace.is_empty() {
         namespace.required("must specify namespace for service account", errors);
     }
-    namespace.named(names::dns_label, errors);
+    namespace.validate_if_non_empty(names::dns_label, errors);
 }
 
 fn check_verbs(rule: &At<'_>, errors: &mut Errors) {
     let verbs = rule.get("verbs");
     check_wildcard_list(&verbs, "verbs must contain at least one value", "verbs", errors);
     let is_supported = |verb: &At<'_>| verb.text() == "*" || VERBS.contains(&verb.text());
-    if !has_wildcard(&verbs) && !verbs.each().all(|verb| is_supported(&verb)) {
+    if !has_wildcard(&verbs) && !verbs.elements().all(|verb| is_supported(&verb)) {
         errors.push(FieldError::not_supported(&verbs.path, verbs.value, VERBS));
     }
 }
 
 fn has_wildcard(list: &At<'_>) -> bool {
-    list.each().any(|item| item.text() == "*")
+    list.elements().any(|item| item.text() == "*")
 }
 
 /// Validates a non-resource URL: an exact path, or a prefix followed by `/*`.
@@ -236,7 +236,7 @@ fn check_wildcard_list(
 ) {
     if list.is_empty() {
         list.required(missing_detail, errors);
-    } else if list.len() > 1 && list.each().any(|item| item.text() == "*") {
+    } else if list.len() > 1 && list.elements().any(|item| item.text() == "*") {
         list.invalid(format!("if '*' is present, must not specify other {description}"), errors);
     }
 }

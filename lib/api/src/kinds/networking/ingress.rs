@@ -25,7 +25,7 @@ const INVALID_PATH_SUFFIXES: [&str; 2] = ["/..", "/."];
 const CELL_HOSTS_MAX: usize = 3;
 
 pub static INGRESS: Kind = Kind {
-    create: |object, _now| object["status"] = json!({"loadBalancer": {}}),
+    prepare_for_create: |object, _now| object["status"] = json!({"loadBalancer": {}}),
     validate: |object, errors| {
         check(object, errors);
         check_annotation(object, errors);
@@ -43,7 +43,7 @@ pub static INGRESS: Kind = Kind {
             if !address.is_empty() && !is_in_old_status(address.text()) {
                 cidr::check_address(&address, errors);
             }
-            host.named(names::dns_subdomain, errors);
+            host.validate_if_non_empty(names::dns_subdomain, errors);
             if host.text().parse::<IpAddr>().is_ok() {
                 host.invalid("must be a DNS name, not an IP address", errors);
             }
@@ -94,7 +94,7 @@ fn check(object: &Value, errors: &mut Errors) {
     if backend.is_set() {
         check_backend(&backend, errors);
     }
-    for rule in rules.each() {
+    for rule in rules.elements() {
         let host = rule.get("host");
         if host.text().parse::<IpAddr>().is_ok() {
             host.invalid("must be a DNS name, not an IP address", errors);
@@ -115,7 +115,7 @@ fn check(object: &Value, errors: &mut Errors) {
                 host.validate_with(names::dns_subdomain, errors);
             }
         }
-        tls.get("secretName").named(names::dns_subdomain, errors);
+        tls.get("secretName").validate_if_non_empty(names::dns_subdomain, errors);
     }
     let class = spec.get("ingressClassName");
     if class.is_set() {
@@ -137,8 +137,8 @@ fn check_annotation(object: &Value, errors: &mut Errors) {
 /// Validates a hostname, whose first label may be a wildcard.
 fn check_host(host: &At<'_>, errors: &mut Errors) {
     match host.text().contains('*') {
-        true => host.named(names::wildcard_dns_subdomain, errors),
-        false => host.named(names::dns_subdomain, errors),
+        true => host.validate_if_non_empty(names::wildcard_dns_subdomain, errors),
+        false => host.validate_if_non_empty(names::dns_subdomain, errors),
     }
 }
 
@@ -181,7 +181,7 @@ fn check_backend(backend: &At<'_>, errors: &mut Errors) {
             let number = service.get("port.number");
             match (!port.is_empty(), number.number().is_some_and(|number| number != 0)) {
                 (true, true) => empty.invalid("cannot set both port name & port number", errors),
-                (true, false) => port.named(names::port_name, errors),
+                (true, false) => port.validate_if_non_empty(names::port_name, errors),
                 (false, true) => number.port(errors),
                 (false, false) => backend.required("port name or number is required", errors),
             }

@@ -14,16 +14,16 @@ use crate::{
 };
 
 pub static IP_ADDRESS: Kind = Kind {
-    name: |name| cidr::canonical_address_error(name).into_iter().collect(),
+    validate_name: |name| cidr::canonical_address_error(name).into_iter().collect(),
     validate: |object, errors| {
         let parent = At::root(object).get("spec.parentRef");
         if parent.is_absent() {
             return parent.required("", errors);
         }
-        parent.get("group").named(names::dns_subdomain, errors);
+        parent.get("group").validate_if_non_empty(names::dns_subdomain, errors);
         parent.get("resource").require_valid_name(names::path_segment, errors);
         parent.get("name").require_valid_name(names::path_segment, errors);
-        parent.get("namespace").named(names::path_segment, errors);
+        parent.get("namespace").validate_if_non_empty(names::path_segment, errors);
     },
     validate_update: |new, old, errors| {
         At::root(new).get("spec.parentRef").immutable(&At::root(old).get("spec.parentRef"), errors);

@@ -46,7 +46,7 @@ pub static NETWORK_POLICY: Kind = Kind {
         if types.len() > 2 {
             return types.invalid("may not specify more than two policyTypes", errors);
         }
-        types.each().for_each(|type_| type_.one_of(&["Ingress", "Egress"], errors));
+        types.elements().for_each(|type_| type_.one_of(&["Ingress", "Egress"], errors));
     },
     validate_update: |_, old, errors| cidr::ratchet(errors, ip_block_cidrs(old)),
     columns: &[

@@ -23,7 +23,7 @@ pub static SERVICE_CIDR: Kind = Kind {
             return new.immutable(&old, errors);
         }
         // Existing CIDRs are immutable, because addresses may have been allocated from them.
-        new.each().zip(old.each()).for_each(|(new, old)| new.immutable(&old, errors));
+        new.elements().zip(old.elements()).for_each(|(new, old)| new.immutable(&old, errors));
         if becomes_dual_stack {
             check(&new, errors);
         }
@@ -48,7 +48,7 @@ fn check(cidrs: &At<'_>, errors: &mut Errors) {
         return cidrs.invalid("may only hold up to 2 values", errors);
     }
     let mut parsed = Vec::new();
-    for at in cidrs.each() {
+    for at in cidrs.elements() {
         let errors_before = errors.len();
         let Some(range) = cidr::check(&at, errors) else { continue };
         let canonical = range.to_string();

@@ -43,7 +43,7 @@ pub(super) fn check(annotations: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
     for (key, profile) in annotation_entries(annotations) {
         let Some(name) = key.strip_prefix(APPARMOR_CONTAINER_PREFIX) else { continue };
         if !containers(spec).any(|container| container.get("name").text() == name) {
-            profile.quote(&name.into(), "container not found", errors);
+            profile.invalid_value(&name.into(), "container not found", errors);
         }
         if !matches!(profile.text(), "" | "runtime/default" | "unconfined")
             && !profile.text().starts_with(LOCALHOST_PREFIX)

@@ -52,13 +52,13 @@ pub(super) fn check(pod: &PodContext<'_>, errors: &mut Errors) {
         containers.required("", errors);
     }
     let mut seen = BTreeSet::new();
-    for container in containers.each() {
+    for container in containers.elements() {
         check_common(&container, pod, errors);
         check_name(&container, &mut seen, errors);
         handlers::check(&container, pod.grace_period_seconds(), errors);
         check_restart(&container, errors);
     }
-    check_host_ports(containers.each(), errors);
+    check_host_ports(containers.elements(), errors);
     for container in pod.spec.items("initContainers") {
         check_common(&container, pod, errors);
         check_init(&container, pod, &mut seen, errors);
@@ -189,7 +189,7 @@ fn check_ports(container: &At<'_>, errors: &mut Errors) {
         let [name, container_port, host_port, protocol] =
             ["name", "containerPort", "hostPort", "protocol"].map(|field| port.get(field));
         let errors_before = errors.len();
-        name.named(names::port_name, errors);
+        name.validate_if_non_empty(names::port_name, errors);
         if errors.len() == errors_before && !name.is_empty() && !seen.insert(name.text()) {
             name.duplicate(errors);
         }
@@ -228,7 +228,7 @@ fn check_mounts(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
     let mounts = container.get("volumeMounts");
     let devices = volume_paths(container, "volumeDevices", "devicePath");
     let mut seen_paths = BTreeSet::new();
-    for mount in mounts.each() {
+    for mount in mounts.elements() {
         let [name, path, sub_path, sub_path_expr] =
             ["name", "mountPath", "subPath", "subPathExpr"].map(|field| mount.get(field));
         mount.require_fields(&["name"], errors);
@@ -332,7 +332,7 @@ fn check_resize(container: &At<'_>, pod: &PodContext<'_>, errors: &mut Errors) {
     let policies = container.get("resizePolicy");
     let never_restarts = pod.spec.get("restartPolicy").text() == "Never";
     let mut seen = BTreeSet::new();
-    for policy in policies.each() {
+    for policy in policies.elements() {
         let [resource, restart] = ["resourceName", "restartPolicy"]
             .map(|field| policy.get(field).with_path(&policies.path));
         if !seen.insert(resource.text()) {
@@ -357,8 +357,8 @@ fn check_restart(container: &At<'_>, errors: &mut Errors) {
         policy.required("must specify restartPolicy when restart rules are used", errors);
     }
     policy.one_of(&["Always", "Never", "OnFailure"], errors);
-    rules.too_many(RESTART_RULES_MAX, errors);
-    for rule in rules.each() {
+    rules.max_items(RESTART_RULES_MAX, errors);
+    for rule in rules.elements() {
         rule.get("action").string_one_of(&["Restart", "RestartAllContainers"], errors);
         let codes = rule.get("exitCodes");
         if codes.is_absent() {
@@ -366,7 +366,7 @@ fn check_restart(container: &At<'_>, errors: &mut Errors) {
             continue;
         }
         codes.get("operator").string_one_of(&["In", "NotIn"], errors);
-        codes.get("values").too_many(EXIT_CODES_MAX, errors);
+        codes.get("values").max_items(EXIT_CODES_MAX, errors);
     }
 }
 

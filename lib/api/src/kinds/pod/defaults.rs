@@ -73,7 +73,7 @@ fn set_pod_limits(spec: &mut Value) {
     if requests.is_empty() && resource_list(spec, "limits").is_empty() {
         return;
     }
-    let huge_pages = resources::of_containers(spec, "limits").into_iter();
+    let huge_pages = resources::aggregate_containers(spec, "limits").into_iter();
     let huge_pages: Vec<_> = huge_pages
         .filter(|(name, _)| name.starts_with(HUGE_PAGES_PREFIX) && !requests.contains_key(name))
         .collect();
@@ -98,7 +98,7 @@ fn set_pod_requests(spec: &mut Value) {
     if limits.is_empty() {
         return;
     }
-    let container_requests = resources::of_containers(spec, "requests").into_iter();
+    let container_requests = resources::aggregate_containers(spec, "requests").into_iter();
     let defaults: Vec<_> = container_requests
         .filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"))
         .map(|(name, amount)| (name.clone(), json!(resources::format_quantity(&name, amount))))

@@ -61,20 +61,20 @@ pub(super) fn check(container: &At<'_>, errors: &mut Errors) {
         check_value_from(&variable, errors);
     }
     let env_from = container.get("envFrom");
-    for from in env_from.each() {
-        from.get("prefix").named(names::environment_variable, errors);
+    for from in env_from.elements() {
+        from.get("prefix").validate_if_non_empty(names::environment_variable, errors);
         let sources = ["configMapRef", "secretRef"].map(|field| from.get(field));
         for source in sources.iter().filter(|source| source.is_set()) {
             source.get("name").require_valid_name(names::dns_subdomain, errors);
         }
         match sources.iter().filter(|source| source.is_set()).count() {
-            0 => env_from.quote(
+            0 => env_from.invalid_value(
                 &json!(""),
                 "must specify one of: `configMapRef` or `secretRef`",
                 errors,
             ),
             1 => {}
-            _ => env_from.quote(
+            _ => env_from.invalid_value(
                 &json!(""),
                 "may not have more than one field specified at a time",
                 errors,
@@ -113,7 +113,7 @@ fn check_value_from(variable: &At<'_>, errors: &mut Errors) {
         1 => return,
         _ => "may not have more than one field specified at a time",
     };
-    source.quote(&json!(""), detail, errors);
+    source.invalid_value(&json!(""), detail, errors);
 }
 
 /// Validates a `fileKeyRef`, which selects a key from an env file in a volume.
@@ -172,12 +172,12 @@ pub(super) fn check_field_ref(field: &At<'_>, supported: &[&str], errors: &mut E
         Some(("metadata.annotations", key)) => {
             names::qualified_name(&key.to_lowercase())
                 .into_iter()
-                .for_each(|detail| field.quote(&json!(key), detail, errors));
+                .for_each(|detail| field.invalid_value(&json!(key), detail, errors));
         }
         Some(("metadata.labels", key)) => {
             names::qualified_name(key)
                 .into_iter()
-                .for_each(|detail| field.quote(&json!(key), detail, errors));
+                .for_each(|detail| field.invalid_value(&json!(key), detail, errors));
         }
         Some(_) => {
             let detail = format!(
@@ -227,7 +227,7 @@ pub(super) fn check_resource_field_ref(source: &At<'_>, is_volume: bool, errors:
         };
     if !divisors.contains(&divisor.text()) {
         let list = if resource_kind == "cpu" { "1m and 1".to_owned() } else { DIVISORS.join(", ") };
-        divisor.quote(
+        divisor.invalid_value(
             &json!(name),
             format!("only divisor's values {list} are supported with the {resource_kind} resource"),
             errors,

@@ -7,8 +7,7 @@ use serde_json::Value;
 
 use crate::kinds::common::items;
 
-#[deprecated(note = "RESIZE_WHOLE=>RESIZE_POD_LEVEL")]
-pub const RESIZE_WHOLE: &str = "InPlacePodLevelResourcesVerticalScaling";
+pub const RESIZE_POD_LEVEL: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// In-place resize of non-sidecar init containers.
 pub const RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
 /// Restart rules that restart all of a pod's containers when one exits.
@@ -16,8 +15,7 @@ pub const RESTART_ALL: &str = "RestartAllContainersOnContainerExits";
 
 /// The node features required to run a pod.
 #[must_use]
-#[deprecated(note = "needed=>required_by_spec")]
-pub fn needed(spec: &Value) -> Vec<&'static str> {
+pub fn required_by_spec(spec: &Value) -> Vec<&'static str> {
     let mut containers = items(spec, "/containers").chain(items(spec, "/initContainers"));
     let restarts_all = containers.any(|container| {
         items(container, "/restartPolicyRules").any(|rule| rule["action"] == "RestartAllContainers")
@@ -27,8 +25,7 @@ pub fn needed(spec: &Value) -> Vec<&'static str> {
 
 /// The node features required to apply a pod spec update, sorted by name.
 #[must_use]
-#[deprecated(note = "needed_for_change=>required_by_update")]
-pub fn needed_for_change(old: &Value, new: &Value) -> Vec<&'static str> {
+pub fn required_by_update(old: &Value, new: &Value) -> Vec<&'static str> {
     let resources = |spec: &Value| {
         spec.get("resources").filter(|resources_field| !resources_field.is_null()).cloned()
     };
@@ -36,7 +33,8 @@ pub fn needed_for_change(old: &Value, new: &Value) -> Vec<&'static str> {
     let init_changes = init.any(|(before, after)| {
         before["restartPolicy"] != "Always" && before["resources"] != after["resources"]
     });
-    let changes = [(RESIZE_WHOLE, resources(old) != resources(new)), (RESIZE_INIT, init_changes)];
+    let changes =
+        [(RESIZE_POD_LEVEL, resources(old) != resources(new)), (RESIZE_INIT, init_changes)];
     changes.into_iter().filter(|(_, is_needed)| *is_needed).map(|(name, _)| name).collect()
 }
 
@@ -55,10 +53,13 @@ mod tests {
         });
         let mut with_restart_all = plain.clone();
         with_restart_all["containers"][0]["restartPolicyRules"] = rules;
-        assert_eq!((needed(&plain), needed(&with_restart_all)), (vec![], vec![RESTART_ALL]));
-        assert!(needed_for_change(&plain, &with_restart_all).is_empty());
+        assert_eq!(
+            (required_by_spec(&plain), required_by_spec(&with_restart_all)),
+            (vec![], vec![RESTART_ALL])
+        );
+        assert!(required_by_update(&plain, &with_restart_all).is_empty());
         with_restart_all["resources"] = json!({"limits": {"cpu": "1"}});
         with_restart_all["initContainers"][0]["resources"] = json!({"limits": {"cpu": "1"}});
-        assert_eq!(needed_for_change(&plain, &with_restart_all), [RESIZE_WHOLE, RESIZE_INIT]);
+        assert_eq!(required_by_update(&plain, &with_restart_all), [RESIZE_POD_LEVEL, RESIZE_INIT]);
     }
 }

@@ -85,7 +85,7 @@ fn check_sleep(sleep: &At<'_>, grace_period: Option<i64>, errors: &mut Errors) {
         let detail = format!(
             "must be non-negative and less than terminationGracePeriodSeconds ({grace_period})"
         );
-        sleep.quote(&json!(seconds), detail, errors);
+        sleep.invalid_value(&json!(seconds), detail, errors);
     }
 }
 

@@ -25,7 +25,7 @@ pub mod warnings;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::common::keep;
+use super::common::restore_field;
 use crate::{
     field::FieldError,
     object::{Pointer, text},
@@ -63,7 +63,7 @@ impl Strategy for PodStrategy {
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         super::gang::restore_scheduling_group(new, old, "/spec");
-        keep(new, old, "status");
+        restore_field(new, old, "status");
     }
 
     fn validate_update(&self, new: &Value, old: &Value) -> Vec<FieldError> {
@@ -78,11 +78,16 @@ impl Strategy for PodStrategy {
         status::validate(new, old)
     }
 
-    fn prepare_for_part_update(&self, subresource: &str, new: &mut Value, old: &Value) {
+    fn prepare_for_subresource_update(&self, subresource: &str, new: &mut Value, old: &Value) {
         subresources::prepare(subresource, new, old);
     }
 
-    fn validate_part_update(&self, subresource: &str, new: &Value, old: &Value) -> Vec<FieldError> {
+    fn validate_subresource_update(
+        &self,
+        subresource: &str,
+        new: &Value,
+        old: &Value,
+    ) -> Vec<FieldError> {
         subresources::validate(subresource, new, old)
     }
 

@@ -54,7 +54,7 @@ fn check_weight(preference: &At<'_>, errors: &mut Errors) {
     let weight = preference.get("weight");
     let number = weight.number().unwrap_or(0);
     if !(1..=100).contains(&number) {
-        weight.quote(&json!(number), "must be in the range 1-100", errors);
+        weight.invalid_value(&json!(number), "must be in the range 1-100", errors);
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn check_node_selector(selector: &At<'_>, errors: &mut Errors) {
     if terms.is_empty() {
         terms.required("must have at least one node selector term", errors);
     }
-    terms.each().for_each(|term| check_node_term(&term, true, errors));
+    terms.elements().for_each(|term| check_node_term(&term, true, errors));
 }
 
 /// Validates a node selector term. Invalid label values never match, and are allowed only in
@@ -106,7 +106,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         }
         key.validate_with(names::qualified_name, errors);
         values
-            .each()
+            .elements()
             .filter(|_| is_required)
             .for_each(|value| value.validate_with(names::label_value, errors));
     }
@@ -125,7 +125,7 @@ fn check_node_term(term: &At<'_>, is_required: bool, errors: &mut Errors) {
         if key.text() != "metadata.name" {
             key.invalid_string("not a valid field selector key", errors);
         } else {
-            values.each().for_each(|value| value.validate_with(names::dns_subdomain, errors));
+            values.elements().for_each(|value| value.validate_with(names::dns_subdomain, errors));
         }
     }
 }
@@ -157,13 +157,16 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
     for keys in [&match_keys, &mismatch_keys].into_iter().filter(|keys| !keys.is_empty()) {
         match selector.is_absent() {
             true => keys.forbidden("must not be specified when labelSelector is not set", errors),
-            false => keys.each().for_each(|key| key.validate_with(names::qualified_name, errors)),
+            false => {
+                keys.elements().for_each(|key| key.validate_with(names::qualified_name, errors))
+            }
         }
     }
     let mut selected: BTreeSet<&str> =
-        selector.members("matchLabels").map(|(key, _)| key).collect();
+        selector.entries("matchLabels").map(|(key, _)| key).collect();
     for key in selector.items("matchExpressions").map(|expression| expression.get("key")) {
-        if let Some(index) = match_keys.each().position(|match_key| match_key.text() == key.text())
+        if let Some(index) =
+            match_keys.elements().position(|match_key| match_key.text() == key.text())
             && selected.contains(key.text())
         {
             key.with_path(format!("{}[{index}]", term.path))
@@ -171,10 +174,9 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
         }
         selected.insert(key.text());
     }
-    for key in match_keys
-        .each()
-        .filter(|key| mismatch_keys.each().any(|mismatch_key| mismatch_key.text() == key.text()))
-    {
+    for key in match_keys.elements().filter(|key| {
+        mismatch_keys.elements().any(|mismatch_key| mismatch_key.text() == key.text())
+    }) {
         key.invalid("exists in both matchLabelKeys and mismatchLabelKeys", errors);
     }
 }
@@ -182,7 +184,7 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
 fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     let [key, operator, value, effect] =
         ["key", "operator", "value", "effect"].map(|field| toleration.get(field));
-    key.named(names::qualified_name, errors);
+    key.validate_if_non_empty(names::qualified_name, errors);
     if key.is_empty() && operator.text() != "Exists" {
         let detail = "operator must be Exists when `key` is empty, which means \"match all values \
                       and all keys\"";
@@ -231,7 +233,7 @@ pub(super) fn check_topology_spread(spec: &At<'_>, errors: &mut Errors) {
                 .map(|field| constraint.get(field));
         let number = max_skew.number().unwrap_or(0);
         if number <= 0 {
-            max_skew.quote(&json!(number), "must be greater than zero", errors);
+            max_skew.invalid_value(&json!(number), "must be greater than zero", errors);
         }
         if key.is_empty() {
             key.required("can not be empty", errors);

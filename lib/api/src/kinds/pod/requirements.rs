@@ -80,9 +80,13 @@ pub(crate) fn check_name(name: &str, at: &At<'_>, errors: &mut Errors) -> bool {
     let errors_before = errors.len();
     names::qualified_name(name)
         .into_iter()
-        .for_each(|reason| at.quote(&json!(name), reason, errors));
+        .for_each(|reason| at.invalid_value(&json!(name), reason, errors));
     if errors.len() == errors_before && !name.contains('/') && !is_standard(name) {
-        at.quote(&json!(name), "must be a standard resource type or fully qualified", errors);
+        at.invalid_value(
+            &json!(name),
+            "must be a standard resource type or fully qualified",
+            errors,
+        );
     }
     errors.len() == errors_before
 }
@@ -92,10 +96,10 @@ pub(crate) fn check_container_resource_name(name: &str, at: &At<'_>, errors: &mu
     check_name(name, at, errors);
     if !name.contains('/') {
         if !STANDARD_RESOURCES[..3].contains(&name) && !name.starts_with(HUGE_PAGES_PREFIX) {
-            at.quote(&json!(name), "must be a standard resource for containers", errors);
+            at.invalid_value(&json!(name), "must be a standard resource for containers", errors);
         }
     } else if !is_native(name) && !is_extended(name) {
-        at.quote(&json!(name), "doesn't follow extended resource name standard", errors);
+        at.invalid_value(&json!(name), "doesn't follow extended resource name standard", errors);
     }
 }
 
@@ -127,9 +131,9 @@ fn check_quantity(name: &str, at: &At<'_>, errors: &mut Errors) {
     }
     let page_size = name
         .strip_prefix(HUGE_PAGES_PREFIX)
-        .map(|size| size.parse::<Quantity>().map_or(0, Quantity::whole));
+        .map(|size| size.parse::<Quantity>().map_or(0, Quantity::value));
     if page_size.is_some_and(|page_size| {
-        page_size <= 0 || quantity.is_some_and(|quantity| quantity.whole() % page_size != 0)
+        page_size <= 0 || quantity.is_some_and(|quantity| quantity.value() % page_size != 0)
     }) {
         at.invalid(format!("{} is not positive integer multiple of {name}", at.text()), errors);
     }
@@ -145,11 +149,11 @@ pub(super) fn check(
 ) {
     let limits = resources.get("limits");
     let requests = resources.get("requests");
-    for (name, at) in resources.members("limits") {
+    for (name, at) in resources.entries("limits") {
         check_resource_name(name, &at, errors);
         check_quantity(name, &at, errors);
     }
-    for (name, at) in resources.members("requests") {
+    for (name, at) in resources.entries("requests") {
         check_resource_name(name, &at, errors);
         check_quantity(name, &at, errors);
         let limit = At::new(limits.value.get(name).unwrap_or(&serde_json::Value::Null), "");
@@ -173,8 +177,8 @@ pub(super) fn check(
         }
     }
     let resource_names: Vec<&str> = resources
-        .members("limits")
-        .chain(resources.members("requests"))
+        .entries("limits")
+        .chain(resources.entries("requests"))
         .map(|(name, _)| name)
         .collect();
     if resource_names.iter().any(|name| name.starts_with(HUGE_PAGES_PREFIX))
@@ -194,7 +198,7 @@ fn check_claims(resources: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors
             claim.required("", errors);
             continue;
         }
-        request.named(names::dns_label, errors);
+        request.validate_if_non_empty(names::dns_label, errors);
         let is_duplicate = seen.iter().any(|(seen_name, seen_request)| {
             *seen_name == name.text()
                 && (request.is_empty()

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::{
     annotations,
-    resources::{Amounts, amounts, qos_class},
+    resources::{ResourceQuantities, parse_resources, qos_class},
     validation,
 };
 use crate::{
@@ -29,7 +29,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Errors {
     let mut errors = validation::validate_with_ratcheting(new, old);
     let spec = At::root(new).get("spec");
     if assigned_qos_class(old) != qos_class(spec.value) {
-        spec.quote(
+        spec.invalid_value(
             &json!(assigned_qos_class(new)),
             "Pod QOS Class may not change as a result of resizing",
             &mut errors,
@@ -83,8 +83,9 @@ fn node_supports_resize(pod: &Value) -> bool {
 /// Validates a resize of pod-level resources, under the same restrictions as for containers.
 fn check_pod_level(spec: &At<'_>, old: &Value, errors: &mut Errors) {
     let pod_resources = spec.get("resources");
-    let has_resources =
-        |spec: &Value| ["requests", "limits"].iter().any(|field| !amounts(spec, field).is_empty());
+    let has_resources = |spec: &Value| {
+        ["requests", "limits"].iter().any(|field| !parse_resources(spec, field).is_empty())
+    };
     if !has_resources(spec.value) && !has_resources(old) {
         return;
     }
@@ -141,14 +142,14 @@ fn check_init(container: &At<'_>, previous: &Value, errors: &mut Errors) {
 
 /// Whether a resource was removed from `field`, which is `requests` or `limits`.
 fn is_removed(new: &Value, old: &Value, field: &str) -> bool {
-    let current = amounts(new, field);
-    amounts(old, field).keys().any(|name| !current.contains_key(name))
+    let current = parse_resources(new, field);
+    parse_resources(old, field).keys().any(|name| !current.contains_key(name))
 }
 
 /// Whether claims, resize policies and all resources other than CPU and memory are unchanged.
 fn only_cpu_and_memory_differ(new: &Value, old: &Value) -> bool {
-    let other_resources = |owner: &Value, field: &str| -> Amounts {
-        amounts(owner, field)
+    let other_resources = |owner: &Value, field: &str| -> ResourceQuantities {
+        parse_resources(owner, field)
             .into_iter()
             .filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory"))
             .collect()

@@ -16,17 +16,15 @@ use crate::{
 };
 
 /// Quantities by resource name.
-#[deprecated(note = "Amounts=>ResourceQuantities")]
-pub type Amounts = BTreeMap<String, Quantity>;
+pub type ResourceQuantities = BTreeMap<String, Quantity>;
 
 /// Parses the `requests` or `limits` of a container or pod spec, skipping invalid quantities.
 #[must_use]
-#[deprecated(note = "amounts=>parse_resources")]
-pub fn amounts(container: &Value, field: &str) -> Amounts {
+pub fn parse_resources(container: &Value, field: &str) -> ResourceQuantities {
     parse_resource_list(container.at(&format!("/resources/{field}")))
 }
 
-fn parse_resource_list(list: Option<&Value>) -> Amounts {
+fn parse_resource_list(list: Option<&Value>) -> ResourceQuantities {
     let parse = |(name, value): (&String, &Value)| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         text.parse().ok().map(|quantity| (name.clone(), quantity))
@@ -34,14 +32,14 @@ fn parse_resource_list(list: Option<&Value>) -> Amounts {
     list.and_then(Value::as_object).into_iter().flatten().filter_map(parse).collect()
 }
 
-fn add_resources(to: &mut Amounts, from: &Amounts) {
+fn add_resources(to: &mut ResourceQuantities, from: &ResourceQuantities) {
     for (name, amount) in from {
         let sum = to.entry(name.clone()).or_default();
         *sum = *sum + *amount;
     }
 }
 
-fn max_resources(to: &mut Amounts, from: &Amounts) {
+fn max_resources(to: &mut ResourceQuantities, from: &ResourceQuantities) {
     for (name, amount) in from {
         let max = to.entry(name.clone()).or_default();
         *max = (*max).max(*amount);
@@ -59,28 +57,30 @@ pub(super) fn format_quantity(name: &str, amount: Quantity) -> String {
 /// plus the sidecars started before it). Pod-level requests take precedence, and pod overhead is
 /// added.
 #[must_use]
-pub fn pod_requests(spec: &Value) -> Amounts {
-    pod_total(spec, "requests", &Amounts::new())
+pub fn pod_requests(spec: &Value) -> ResourceQuantities {
+    pod_total(spec, "requests", &ResourceQuantities::new())
 }
 
 /// Like `pod_requests`, but uses `default` for resources that a container does not request.
 #[must_use]
-#[deprecated(note = "pod_requests_or=>pod_requests_with_defaults")]
-pub fn pod_requests_or(spec: &Value, default: &Amounts) -> Amounts {
+pub fn pod_requests_with_defaults(
+    spec: &Value,
+    default: &ResourceQuantities,
+) -> ResourceQuantities {
     pod_total(spec, "requests", default)
 }
 
 /// A pod's effective limits, aggregated like `pod_requests`.
 #[must_use]
-pub fn pod_limits(spec: &Value) -> Amounts {
-    pod_total(spec, "limits", &Amounts::new())
+pub fn pod_limits(spec: &Value) -> ResourceQuantities {
+    pod_total(spec, "limits", &ResourceQuantities::new())
 }
 
 /// Returns a pod's effective requests or limits during an in-place resize. For each regular
 /// container and sidecar, uses the maximum of its desired, allocated and actual resources. Desired
 /// resources are ignored if the resize is infeasible.
 #[must_use]
-pub fn pod_resources_during_resize(pod: &Value, field: &str) -> Amounts {
+pub fn pod_resources_during_resize(pod: &Value, field: &str) -> ResourceQuantities {
     let statuses = ["/status/containerStatuses", "/status/initContainerStatuses"]
         .into_iter()
         .flat_map(|list| items(pod, list));
@@ -90,15 +90,15 @@ pub fn pod_resources_during_resize(pod: &Value, field: &str) -> Amounts {
         items(pod, "/status/conditions").find(|condition| condition["type"] == "PodResizePending");
     let is_infeasible = pending.is_some_and(|pending| pending["reason"] == "Infeasible");
     let effective = |container: &Value, is_long_running: bool| {
-        let requested = amounts(container, field);
+        let requested = parse_resources(container, field);
         let status = container["name"].as_str().and_then(|name| statuses.get(name));
         let Some(status) =
             status.filter(|status| is_long_running && !status["resources"].is_null())
         else {
             return requested;
         };
-        let mut max = if is_infeasible { Amounts::new() } else { requested };
-        max_resources(&mut max, &amounts(status, field));
+        let mut max = if is_infeasible { ResourceQuantities::new() } else { requested };
+        max_resources(&mut max, &parse_resources(status, field));
         if field == "requests" {
             max_resources(&mut max, &parse_resource_list(status.get("allocatedResources")));
         }
@@ -114,7 +114,7 @@ pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with(HUGE_PAGES_PREFIX)
 }
 
-fn pod_total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
+fn pod_total(spec: &Value, field: &str, default: &ResourceQuantities) -> ResourceQuantities {
     with_pod_level_and_overhead(
         spec,
         field,
@@ -123,30 +123,37 @@ fn pod_total(spec: &Value, field: &str, default: &Amounts) -> Amounts {
 }
 
 /// Overrides the containers' aggregate with pod-level resources, then adds pod overhead.
-fn with_pod_level_and_overhead(spec: &Value, field: &str, mut total: Amounts) -> Amounts {
-    total.extend(amounts(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
+fn with_pod_level_and_overhead(
+    spec: &Value,
+    field: &str,
+    mut total: ResourceQuantities,
+) -> ResourceQuantities {
+    total.extend(parse_resources(spec, field).into_iter().filter(|(name, _)| is_pod_level(name)));
     let overhead = spec.get("overhead").and_then(Value::as_object).into_iter().flatten();
     let overhead =
         overhead.filter_map(|(name, value)| Some((name.clone(), value.as_str()?.parse().ok()?)));
     // Overhead is added only to non-zero limits, so that an unlimited resource stays unlimited.
     let is_bounded =
         |name: &str| field == "requests" || total.get(name).is_some_and(|limit| !limit.is_zero());
-    let overhead: Amounts = overhead.filter(|(name, _)| is_bounded(name)).collect();
+    let overhead: ResourceQuantities = overhead.filter(|(name, _)| is_bounded(name)).collect();
     add_resources(&mut total, &overhead);
     total
 }
 
 /// Aggregates the resources of a pod's containers. `field` is `requests` or `limits`.
 #[must_use]
-#[deprecated(note = "of_containers=>aggregate_containers")]
-pub fn of_containers(spec: &Value, field: &str) -> Amounts {
-    aggregate_containers_with_defaults(spec, field, &Amounts::new())
+pub fn aggregate_containers(spec: &Value, field: &str) -> ResourceQuantities {
+    aggregate_containers_with_defaults(spec, field, &ResourceQuantities::new())
 }
 
-fn aggregate_containers_with_defaults(spec: &Value, field: &str, default: &Amounts) -> Amounts {
+fn aggregate_containers_with_defaults(
+    spec: &Value,
+    field: &str,
+    default: &ResourceQuantities,
+) -> ResourceQuantities {
     aggregate_containers_by(spec, |container, _| {
         let mut resources = default.clone();
-        resources.extend(amounts(container, field));
+        resources.extend(parse_resources(container, field));
         resources
     })
 }
@@ -155,13 +162,13 @@ fn aggregate_containers_with_defaults(spec: &Value, field: &str, default: &Amoun
 /// containers and sidecars.
 fn aggregate_containers_by(
     spec: &Value,
-    container_resources: impl Fn(&Value, bool) -> Amounts,
-) -> Amounts {
-    let mut running = Amounts::new();
+    container_resources: impl Fn(&Value, bool) -> ResourceQuantities,
+) -> ResourceQuantities {
+    let mut running = ResourceQuantities::new();
     items(spec, "/containers")
         .for_each(|container| add_resources(&mut running, &container_resources(container, true)));
-    let mut sidecars = Amounts::new();
-    let mut peak = Amounts::new();
+    let mut sidecars = ResourceQuantities::new();
+    let mut peak = ResourceQuantities::new();
     for container in items(spec, "/initContainers") {
         let is_sidecar = container["restartPolicy"] == "Always";
         let resources = container_resources(container, is_sidecar);
@@ -187,7 +194,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
     let containers = items(spec, "/initContainers")
         .chain(items(spec, "/containers"))
         .filter(|_| pod_level.is_none());
-    let qos_resources = |amounts: Amounts| -> Amounts {
+    let qos_resources = |amounts: ResourceQuantities| -> ResourceQuantities {
         amounts
             .into_iter()
             .filter(|(name, amount)| matches!(name.as_str(), "cpu" | "memory") && !amount.is_zero())
@@ -196,8 +203,8 @@ pub fn qos_class(spec: &Value) -> &'static str {
     let mut has_resources = false;
     let mut guaranteed = true;
     for container in containers.chain(pod_level) {
-        let requests = qos_resources(amounts(container, "requests"));
-        let limits = qos_resources(amounts(container, "limits"));
+        let requests = qos_resources(parse_resources(container, "requests"));
+        let limits = qos_resources(parse_resources(container, "limits"));
         has_resources |= !requests.is_empty() || !limits.is_empty();
         let requests_equal_limits =
             requests.iter().all(|(name, amount)| limits.get(name) == Some(amount));
@@ -223,9 +230,9 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
             .forbidden("claims may not be set for Resources at pod-level", errors);
     }
     requirements::check(&pod_resources, claims, requirements::check_pod_resource_name, errors);
-    let requests = amounts(spec.value, "requests");
-    let limits = amounts(spec.value, "limits");
-    for (name, aggregate) in of_containers(spec.value, "requests") {
+    let requests = parse_resources(spec.value, "requests");
+    let limits = parse_resources(spec.value, "limits");
+    for (name, aggregate) in aggregate_containers(spec.value, "requests") {
         if requests.get(&name).is_some_and(|pod_level| *pod_level < aggregate) {
             let at = At {
                 path: pod_resources.path.field("requests").key(&name),
@@ -240,7 +247,7 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
             );
         }
     }
-    for (name, aggregate) in of_containers(spec.value, "limits")
+    for (name, aggregate) in aggregate_containers(spec.value, "limits")
         .into_iter()
         .filter(|(name, _)| name.starts_with(HUGE_PAGES_PREFIX))
     {
@@ -259,7 +266,7 @@ pub(super) fn check(spec: &At<'_>, claims: &BTreeSet<&str>, errors: &mut Errors)
         }
     }
     for (index, container) in items(spec.value, "/containers").enumerate() {
-        for (name, limit) in amounts(container, "limits") {
+        for (name, limit) in parse_resources(container, "limits") {
             if let Some(max) = limits.get(&name).filter(|max| **max < limit) {
                 let path =
                     pod_resources.path.field("containers").index(index).key(&name).field("limits");

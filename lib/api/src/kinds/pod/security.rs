@@ -138,7 +138,7 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
         return;
     }
     if host_process_count != count {
-        spec.quote(
+        spec.invalid_value(
             &json!(""),
             "If pod contains any hostProcess containers then all containers must be HostProcess \
              containers",
@@ -147,7 +147,7 @@ pub(super) fn check_host_processes(spec: &At<'_>, errors: &mut Errors) {
     }
     if !field_equals(spec, "hostNetwork", true) {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
-        spec.get("hostNetwork").quote(&json!(false), detail, errors);
+        spec.get("hostNetwork").invalid_value(&json!(false), detail, errors);
     }
 }
 

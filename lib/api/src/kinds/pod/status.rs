@@ -9,7 +9,7 @@ use crate::{
     check::{At, Errors, validate::IMMUTABLE},
     cidr::address_error,
     field::FieldError,
-    kinds::common::{items_mut, keep},
+    kinds::common::{items_mut, restore_field},
     names,
     object::text,
 };
@@ -32,7 +32,7 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
     }
     for field in ["qosClass", "observedGeneration"] {
         if matches!(&new["status"][field], Value::Null) || new["status"][field] == "" {
-            keep(&mut new["status"], &old["status"], field);
+            restore_field(&mut new["status"], &old["status"], field);
         }
     }
     let previous: Vec<&Value> =
@@ -43,7 +43,7 @@ pub(super) fn complete(new: &mut Value, old: &Value) {
         if let Some(previous) =
             previous.iter().find(|previous| previous["type"] == condition["type"])
         {
-            keep(condition, previous, "observedGeneration");
+            restore_field(condition, previous, "observedGeneration");
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     }
     let nominated = status.get("nominatedNodeName");
     if nominated.text() != old_status.get("nominatedNodeName").text() {
-        nominated.named(names::dns_subdomain, &mut errors);
+        nominated.validate_if_non_empty(names::dns_subdomain, &mut errors);
         if !text(old, "/spec/nodeName").is_empty() && !nominated.is_empty() {
             nominated
                 .forbidden("may not be set on pods that are already bound to a node", &mut errors);
@@ -79,7 +79,7 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
     check_claims(&status, &At::root(new).get("spec"), &mut errors);
     check_addresses(&status.get("podIPs"), &old_status.get("podIPs"), "[]core.PodIP", &mut errors);
     let host_ips = status.get("hostIPs");
-    if let Some(first) = host_ips.each().next().map(|first| first.get("ip"))
+    if let Some(first) = host_ips.elements().next().map(|first| first.get("ip"))
         && first.text() != status.get("hostIP").text()
     {
         first.invalid_string("must be equal to `hostIP`", &mut errors);
@@ -121,16 +121,18 @@ fn check_claims(status: &At<'_>, spec: &At<'_>, errors: &mut Errors) {
 fn check_addresses(list: &At<'_>, old_list: &At<'_>, go_type: &str, errors: &mut Errors) {
     let ip = |address: &At<'_>| address.get("ip").text().parse::<IpAddr>();
     for address in list
-        .each()
-        .filter(|address| !old_list.each().any(|old_list| old_list.value == address.value))
+        .elements()
+        .filter(|address| !old_list.elements().any(|old_list| old_list.value == address.value))
     {
         let text = address.get("ip").text();
         address_error(text)
             .into_iter()
-            .for_each(|error| address.quote(&json!(text), error, errors));
+            .for_each(|error| address.invalid_value(&json!(text), error, errors));
     }
-    let ipv6_count =
-        list.each().filter(|address| ip(address).is_ok_and(|address| address.is_ipv6())).count();
+    let ipv6_count = list
+        .elements()
+        .filter(|address| ip(address).is_ok_and(|address| address.is_ipv6()))
+        .count();
     if list.len() > 2 || list.len() == 2 && ipv6_count != 1 {
         let detail = "may specify no more than one IP for each IP family";
         errors.push(FieldError::invalid_as(go_type, &list.path, list.value, detail));

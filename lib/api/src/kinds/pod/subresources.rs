@@ -79,14 +79,14 @@ fn validate_ephemeral(new: &Value, old: &Value) -> Vec<FieldError> {
     let containers = At::root(new).get("spec.ephemeralContainers");
     for previous in items(&old["spec"], "/ephemeralContainers") {
         let name = text(previous, "/name");
-        match containers.each().find(|container| container.get("name").text() == name) {
+        match containers.elements().find(|container| container.get("name").text() == name) {
             None => containers.forbidden(
                 format!("existing ephemeral containers {name:?} may not be removed\n"),
                 &mut errors,
             ),
             Some(current) if current.value != previous => {
                 let difference =
-                    internal::difference("core.EphemeralContainer", previous, current.value);
+                    internal::unified_diff("core.EphemeralContainer", previous, current.value);
                 let detail = format!(
                     "existing ephemeral containers {name:?} may not be changed\n{difference}"
                 );

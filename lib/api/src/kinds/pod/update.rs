@@ -16,7 +16,7 @@ use crate::{
     decode::{Dialect, walk_value},
     field::FieldError,
     internal,
-    kinds::common::keep,
+    kinds::common::restore_field,
     schema,
 };
 
@@ -50,20 +50,20 @@ pub(super) fn validate(new: &Value, old: &Value) -> Vec<FieldError> {
         }
     }
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
-        keep(&mut masked_spec, old_spec.value, field);
+        restore_field(&mut masked_spec, old_spec.value, field);
     }
     let grace_period = |spec: &Value| spec["terminationGracePeriodSeconds"].as_i64();
     if grace_period(old_spec.value).is_some_and(|seconds| seconds < 0)
         && grace_period(&masked_spec) == Some(1)
     {
-        keep(&mut masked_spec, old_spec.value, "terminationGracePeriodSeconds");
+        restore_field(&mut masked_spec, old_spec.value, "terminationGracePeriodSeconds");
     }
     if !old_spec.get("schedulingGates").is_empty() {
         check_scheduling_directives(&spec, &old_spec, &mut errors);
         restore_scheduling_directives(&mut masked_spec, old_spec.value);
     }
     if masked_spec != *old_spec.value && masked_spec != normalize_stored_pod(old)["spec"] {
-        let difference = internal::difference("core.PodSpec", old_spec.value, &masked_spec);
+        let difference = internal::unified_diff("core.PodSpec", old_spec.value, &masked_spec);
         spec.forbidden(format!("{IMMUTABLE_SPEC_DETAIL}\n{difference}"), &mut errors);
     }
     errors
@@ -126,8 +126,9 @@ fn toleration_identity<'a>(toleration: &At<'a>) -> [&'a str; 4] {
 
 fn check_tolerations(tolerations: &At<'_>, old_tolerations: &At<'_>, errors: &mut Errors) {
     let new: BTreeSet<[&str; 4]> =
-        tolerations.each().map(|toleration| toleration_identity(&toleration)).collect();
-    if !old_tolerations.each().all(|toleration| new.contains(&toleration_identity(&toleration))) {
+        tolerations.elements().map(|toleration| toleration_identity(&toleration)).collect();
+    if !old_tolerations.elements().all(|toleration| new.contains(&toleration_identity(&toleration)))
+    {
         tolerations.forbidden(
             "existing toleration can not be modified except its tolerationSeconds",
             errors,
@@ -151,7 +152,7 @@ fn check_scheduling_gates(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors)
 /// <https://kubernetes.io/docs/concepts/scheduling-eviction/pod-scheduling-readiness/#mutable-pod-scheduling-directives>
 fn check_scheduling_directives(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) {
     let selector = spec.get("nodeSelector");
-    if old_spec.members("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value))
+    if old_spec.entries("nodeSelector").any(|(key, old)| selector.value.get(key) != Some(old.value))
     {
         selector.invalid(
             "only additions to spec.nodeSelector are allowed (no mutations or deletions)",
@@ -169,14 +170,14 @@ fn check_scheduling_directives(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Er
             detail,
         ));
     }
-    for (term, old) in terms.each().zip(old.each()) {
+    for (term, old) in terms.elements().zip(old.elements()) {
         let lists =
             ["matchExpressions", "matchFields"].map(|field| (term.get(field), old.get(field)));
         let only_appends = lists.iter().all(|(new, old)| {
-            new.each()
+            new.elements()
                 .take(old.len())
                 .map(|requirement| requirement.value)
-                .eq(old.each().map(|requirement| requirement.value))
+                .eq(old.elements().map(|requirement| requirement.value))
         });
         // An empty term matches no nodes, so adding a requirement would loosen it.
         let fills_empty_term = lists.iter().all(|(_, old)| old.is_empty())
@@ -194,10 +195,10 @@ fn check_scheduling_directives(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Er
 }
 
 fn restore_scheduling_directives(masked_spec: &mut Value, old_spec: &Value) {
-    keep(masked_spec, old_spec, "nodeSelector");
+    restore_field(masked_spec, old_spec, "nodeSelector");
     let Some(spec) = masked_spec.as_object_mut() else { return };
     let affinity = spec.entry("affinity").or_insert_with(|| json!({}));
-    keep(affinity, &old_spec["affinity"], "nodeAffinity");
+    restore_field(affinity, &old_spec["affinity"], "nodeAffinity");
     if *affinity == json!({}) && old_spec.get("affinity").is_none() {
         spec.remove("affinity");
     }

@@ -100,8 +100,8 @@ fn check_spec(spec: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) {
     security::check_host_processes(spec, errors);
     security::check_user_namespace(spec, errors);
     check_hostname(spec, errors);
-    spec.get("serviceAccountName").named(names::dns_subdomain, errors);
-    spec.get("nodeName").named(names::dns_subdomain, errors);
+    spec.get("serviceAccountName").validate_if_non_empty(names::dns_subdomain, errors);
+    spec.get("nodeName").validate_if_non_empty(names::dns_subdomain, errors);
     let deadline = spec.get("activeDeadlineSeconds");
     if deadline
         .number()
@@ -113,14 +113,14 @@ fn check_spec(spec: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) {
         );
     }
     for field in ["hostname", "subdomain"] {
-        spec.get(field).named(names::dns_label, errors);
+        spec.get(field).validate_if_non_empty(names::dns_label, errors);
     }
     placement::check_tolerations(spec, errors);
     for alias in spec.items("hostAliases") {
         check_address(&alias.get("ip"), errors);
         alias.items("hostnames").for_each(|host| host.validate_with(names::dns_subdomain, errors));
     }
-    spec.get("priorityClassName").named(names::dns_subdomain, errors);
+    spec.get("priorityClassName").validate_if_non_empty(names::dns_subdomain, errors);
     if spec.get("runtimeClassName").is_set() {
         spec.get("runtimeClassName").validate_with(names::dns_subdomain, errors);
     }
@@ -165,10 +165,10 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
             (true, true) => {
                 let detail = "at most one of `resourceClaimName` or `resourceClaimTemplateName` \
                               may be specified";
-                claim.quote(&bad_value, detail, errors);
+                claim.invalid_value(&bad_value, detail, errors);
             }
             (false, false) => {
-                claim.quote(
+                claim.invalid_value(
                     &bad_value,
                     "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`",
                     errors,
@@ -192,7 +192,7 @@ fn check_host_network(spec: &At<'_>, owner: SpecOwner<'_>, errors: &mut Errors) 
         let [host_port, container_port] =
             ["hostPort", "containerPort"].map(|field| port.get(field).number().unwrap_or(0));
         if (owner.is_pod || host_port != 0) && host_port != container_port {
-            port.get("hostPort").quote(
+            port.get("hostPort").invalid_value(
                 &json!(host_port),
                 "must match `containerPort` when `hostNetwork` is true",
                 errors,
@@ -231,14 +231,15 @@ fn check_dns(spec: &At<'_>, errors: &mut Errors) {
         servers
             .invalid(format!("must not have more than {DNS_NAMESERVERS_MAX} nameservers"), errors);
     }
-    servers.each().for_each(|server| check_address(&server, errors));
+    servers.elements().for_each(|server| check_address(&server, errors));
     if searches.len() > DNS_SEARCH_PATHS_MAX {
         searches.invalid(
             format!("must not have more than {DNS_SEARCH_PATHS_MAX} search paths"),
             errors,
         );
     }
-    if searches.each().map(|search| search.len() + 1).sum::<usize>() > DNS_SEARCH_LIST_BYTES_MAX + 1
+    if searches.elements().map(|search| search.len() + 1).sum::<usize>()
+        > DNS_SEARCH_LIST_BYTES_MAX + 1
     {
         let detail = format!(
             "must not have more than {DNS_SEARCH_LIST_BYTES_MAX} characters (including spaces) in \
@@ -246,12 +247,12 @@ fn check_dns(spec: &At<'_>, errors: &mut Errors) {
         );
         searches.invalid(detail, errors);
     }
-    for search in searches.each().filter(|search| search.text() != ".") {
+    for search in searches.elements().filter(|search| search.text() != ".") {
         let name = json!(search.text().strip_suffix('.').unwrap_or(search.text()));
         At { value: &name, path: search.path }
             .validate_with(names::dns_subdomain_with_underscores, errors);
     }
-    for option in options.each().filter(|option| option.get("name").is_empty()) {
+    for option in options.elements().filter(|option| option.get("name").is_empty()) {
         option.required("must not be empty", errors);
     }
 }
@@ -282,9 +283,9 @@ pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     let spec = At::new(&template["spec"], format!("{path}.spec"));
     validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
     for key in template_annotations.value.as_object().into_iter().flatten().map(|(key, _)| key) {
-        names::qualified_name(&key.to_lowercase())
-            .into_iter()
-            .for_each(|reason| template_annotations.quote(&json!(key), reason, &mut errors));
+        names::qualified_name(&key.to_lowercase()).into_iter().for_each(|reason| {
+            template_annotations.invalid_value(&json!(key), reason, &mut errors)
+        });
     }
     annotations::check(&template_annotations, &spec, &mut errors);
     check_spec(&spec, SpecOwner { name: "", is_pod: false }, &mut errors);

@@ -193,7 +193,7 @@ fn check_downward_file(item: &At<'_>, errors: &mut Errors) {
     if field.is_set() {
         environment::check_field_ref(&field, environment::VOLUME_FIELD_PATHS, errors);
         if resource.is_set() {
-            item.quote(
+            item.invalid_value(
                 &json!("resource"),
                 "fieldRef and resourceFieldRef can not be specified simultaneously",
                 errors,
@@ -213,7 +213,7 @@ fn check_projected(projected: &At<'_>, errors: &mut Errors) {
     let mut seen_paths = BTreeSet::new();
     let mut record_path = |path: &At<'_>, bad_value: &str, errors: &mut Errors| {
         if !path.is_empty() && !seen_paths.insert(path.text().to_owned()) {
-            projected.quote(&json!(bad_value), "conflicting duplicate paths", errors);
+            projected.invalid_value(&json!(bad_value), "conflicting duplicate paths", errors);
         }
     };
     for source in projected.items("sources") {

@@ -124,7 +124,7 @@ pub fn for_pod_template(pod_or_template: &At<'_>) -> Vec<String> {
 }
 
 fn check_node_constraints(spec: &At<'_>, warnings: &mut Vec<String>) {
-    for (key, at) in spec.members("nodeSelector") {
+    for (key, at) in spec.entries("nodeSelector") {
         warnings.extend(node_label_deprecation(key).map(|notice| format!("{}: {notice}", at.path)));
     }
     let affinity = spec.get("affinity.nodeAffinity");
@@ -177,7 +177,7 @@ fn check_duplicates(spec: &At<'_>, list: &str, field: &str, warnings: &mut Vec<S
 
 fn check_byte_quantities(pod_or_template: &At<'_>, field: &str, warnings: &mut Vec<String>) {
     let amounts = pod_or_template
-        .members(field)
+        .entries(field)
         .filter(|(name, _)| matches!(*name, "memory" | "ephemeral-storage"));
     amounts.for_each(|(_, amount)| check_fractional_bytes(&amount, warnings));
 }

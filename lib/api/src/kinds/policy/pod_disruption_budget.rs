@@ -14,8 +14,8 @@ use crate::{
 };
 
 pub static POD_DISRUPTION_BUDGET: Kind = Kind {
-    name: names::path_segment,
-    create: |object, _now| {
+    validate_name: names::path_segment,
+    prepare_for_create: |object, _now| {
         object["status"] = json!({
             "disruptionsAllowed": 0,
             "currentHealthy": 0,

@@ -56,7 +56,7 @@ fn check_valid_values(
     errors: &mut Errors,
 ) {
     let quantities: Vec<_> = valid_values
-        .each()
+        .elements()
         .map(|valid_value| (parse_quantity(&valid_value), valid_value))
         .collect();
     for ((previous, _), (current, valid_value)) in quantities.iter().zip(quantities.iter().skip(1))
@@ -73,10 +73,10 @@ fn check_valid_values(
     });
     if quantities.len() <= VALID_VALUES_MAX {
         for (index, (value, valid_value)) in quantities.iter().enumerate() {
-            if quantities[..index].iter().any(|(other, _)| other.whole() == value.whole()) {
+            if quantities[..index].iter().any(|(other, _)| other.value() == value.value()) {
                 errors.push(FieldError::duplicate(
                     &valid_value.path,
-                    &json!(value.whole().to_string()),
+                    &json!(value.value().to_string()),
                 ));
             }
         }
@@ -84,7 +84,7 @@ fn check_valid_values(
     if quantities.len() > VALID_VALUES_MAX
         || !quantities.iter().any(|(value, _)| *value == parse_quantity(default))
     {
-        valid_values.quote(
+        valid_values.invalid_value(
             default.value,
             "default value is not valid according to the requestPolicy",
             errors,
@@ -101,17 +101,25 @@ fn check_valid_range(range: &At<'_>, default: &At<'_>, total: &At<'_>, errors: &
         min.invalid(format!("min is larger than capacity value: {}", total.text()), errors);
     }
     if parse_quantity(default) < parse_quantity(&min) {
-        min.quote(default.value, format!("default is less than min: {}", min.text()), errors);
+        min.invalid_value(
+            default.value,
+            format!("default is less than min: {}", min.text()),
+            errors,
+        );
     }
     if max.is_set() {
         if parse_quantity(&min) > parse_quantity(&max) {
-            max.quote(min.value, format!("min is larger than max: {}", max.text()), errors);
+            max.invalid_value(min.value, format!("min is larger than max: {}", max.text()), errors);
         }
         if parse_quantity(&max) > parse_quantity(total) {
             max.invalid(format!("max is larger than capacity value: {}", total.text()), errors);
         }
         if parse_quantity(default) > parse_quantity(&max) {
-            max.quote(default.value, format!("default is more than max: {}", max.text()), errors);
+            max.invalid_value(
+                default.value,
+                format!("default is more than max: {}", max.text()),
+                errors,
+            );
         }
     }
     if step.is_set() {
@@ -124,15 +132,15 @@ fn check_valid_range(range: &At<'_>, default: &At<'_>, total: &At<'_>, errors: &
             );
         }
         for value in [default, &max].into_iter().filter(|value| value.is_set()) {
-            let offset = parse_quantity(value).whole().saturating_sub(parse_quantity(&min).whole());
+            let offset = parse_quantity(value).value().saturating_sub(parse_quantity(&min).value());
             // A zero step is reported as invalid. kube-apiserver panics on the division by zero.
-            if offset.checked_rem(parse_quantity(&step).whole()) != Some(0) {
+            if offset.checked_rem(parse_quantity(&step).value()) != Some(0) {
                 let detail = format!(
                     "value is not a multiple of a given step ({}) from ({})",
                     step.text(),
                     min.text()
                 );
-                step.quote(value.value, detail, errors);
+                step.invalid_value(value.value, detail, errors);
             }
         }
     }

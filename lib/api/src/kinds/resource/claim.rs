@@ -77,7 +77,7 @@ fn check_request(request: &At<'_>, errors: &mut Errors) {
     let subrequests = request.get("firstAvailable");
     match (exactly.is_set(), !subrequests.is_empty()) {
         (false, false) => request.required(EXACTLY_ONE_DETAIL, errors),
-        (true, true) => request.quote(
+        (true, true) => request.invalid_value(
             &Value::Null,
             format!("{EXACTLY_ONE_DETAIL}, but multiple fields are set"),
             errors,
@@ -144,7 +144,7 @@ pub(super) fn check_reference(reference: &At<'_>, names: &RequestNames<'_>, erro
     }
     for part in &parts {
         let reasons = names::dns_label(part).into_iter();
-        reasons.for_each(|reason| reference.quote(&(*part).into(), reason, errors));
+        reasons.for_each(|reason| reference.invalid_value(&(*part).into(), reason, errors));
     }
     let subrequests = names.get(parts[0]);
     if subrequests.is_none_or(|subrequests| {

@@ -80,7 +80,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
         consumers.forbidden("may not be specified when `allocated` is not set", errors);
     } else if meta::is_deleting(new)
         && consumers
-            .each()
+            .elements()
             .any(|consumer| !items(old, "/status/reservedFor").any(|old| old == consumer.value))
     {
         let detail = "new entries may not be added while `deallocationRequested` or \
@@ -122,7 +122,7 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
     let allocated: BTreeSet<_> =
         allocation.items("devices.results").map(|result| device_id(&result)).collect();
     let mut seen = BTreeSet::new();
-    for device in devices.each() {
+    for device in devices.elements() {
         check_device_name(&device, errors);
         check_share_id(&device.get("shareID"), errors);
         if !allocated.contains(&device_id(&device)) {
@@ -132,7 +132,7 @@ fn check_devices(devices: &At<'_>, allocation: &At<'_>, errors: &mut Errors) {
                 ..FieldError::invalid(&device.path, &Value::Null, detail)
             });
         }
-        device.get("conditions").too_many(CONDITIONS_MAX, errors);
+        device.get("conditions").max_items(CONDITIONS_MAX, errors);
         check_conditions(&device.get("conditions"), errors);
         let data = device.get("data");
         if data.is_set() {

@@ -28,9 +28,9 @@ pub(super) fn check_list(
     check: impl Fn(&At<'_>, &mut Errors),
 ) {
     if list.len() > limit {
-        return list.too_many(limit, errors);
+        return list.max_items(limit, errors);
     }
-    list.each().for_each(|item| check(&item, errors));
+    list.elements().for_each(|item| check(&item, errors));
 }
 
 /// Like [`check_list`], and also rejects duplicates of the field `key`, or of the whole item if
@@ -47,7 +47,7 @@ pub(super) fn check_unique_list(
         return;
     }
     let mut seen = BTreeSet::new();
-    for item in list.each() {
+    for item in list.elements() {
         let name = if key.is_empty() { item.clone() } else { item.get(key) };
         if !seen.insert(name.text()) {
             name.with_path(item.path).duplicate(errors);
@@ -80,19 +80,19 @@ pub(super) fn check_attribute_name(name: &str, at: &At<'_>, errors: &mut Errors)
         _ => return,
     };
     match domain {
-        Some("") => at.quote(&json!(""), "the domain must not be empty", errors),
+        Some("") => at.invalid_value(&json!(""), "the domain must not be empty", errors),
         Some(domain) => volume::sources::check_driver(&At::new(&json!(domain), &at.path), errors),
         None => {}
     }
     if domain.is_some() && identifier.is_empty() {
-        return at.quote(&json!(""), "the name must not be empty", errors);
+        return at.invalid_value(&json!(""), "the name must not be empty", errors);
     }
     if identifier.len() > IDENTIFIER_BYTES_MAX {
         errors.push(FieldError::too_long(&at.path, IDENTIFIER_BYTES_MAX));
     }
     names::c_identifier(identifier)
         .into_iter()
-        .for_each(|reason| at.quote(&json!(identifier), reason, errors));
+        .for_each(|reason| at.invalid_value(&json!(identifier), reason, errors));
 }
 
 /// Like [`check_attribute_name`], but requires the domain prefix.
@@ -108,20 +108,20 @@ pub(super) fn check_fully_qualified_name(at: &At<'_>, errors: &mut Errors) {
 
 pub(super) fn check_taint(taint: &At<'_>, errors: &mut Errors) {
     taint.get("key").validate_with(names::qualified_name, errors);
-    taint.get("value").named(names::label_value, errors);
+    taint.get("value").validate_if_non_empty(names::label_value, errors);
     taint.get("effect").required_one_of(EFFECTS, errors);
 }
 
 pub(super) fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     let [operator, value, effect] =
         ["operator", "value", "effect"].map(|field| toleration.get(field));
-    toleration.get("key").named(names::qualified_name, errors);
+    toleration.get("key").validate_if_non_empty(names::qualified_name, errors);
     match operator.text() {
         "Exists" if !value.is_empty() => {
             value.invalid("must be empty for operator `Exists`", errors)
         }
         "Exists" => {}
-        "Equal" => value.named(names::label_value, errors),
+        "Equal" => value.validate_if_non_empty(names::label_value, errors),
         _ => operator.required_one_of(&["Equal", "Exists"], errors),
     }
     if !effect.is_empty() {
@@ -147,7 +147,11 @@ pub(super) fn check_parameters(parameters: &At<'_>, errors: &mut Errors) {
             errors.push(FieldError::too_long(&parameters.path, PARAMETERS_BYTES_MAX));
         }
         Value::Object(_) => {}
-        _ => parameters.quote(&json!("<value omitted>"), "must be a valid JSON object", errors),
+        _ => parameters.invalid_value(
+            &json!("<value omitted>"),
+            "must be a valid JSON object",
+            errors,
+        ),
     }
 }
 
@@ -163,11 +167,11 @@ pub(super) fn check_binding_conditions(device: &At<'_>, errors: &mut Errors) {
     }
     let mut seen = BTreeSet::new();
     binding_conditions
-        .each()
+        .elements()
         .filter(|condition| !seen.insert(condition.text()))
         .for_each(|condition| condition.duplicate(errors));
     let mut failures = BTreeSet::new();
-    for condition in failure_conditions.each() {
+    for condition in failure_conditions.elements() {
         if !failures.insert(condition.text()) {
             condition.duplicate(errors);
         }

@@ -89,7 +89,7 @@ pub static RESOURCE_CLAIM_TEMPLATE: Kind = Kind {
 };
 
 pub static RESOURCE_SLICE: Kind = Kind {
-    create: slice::set_taint_timestamps,
+    prepare_for_create: slice::set_taint_timestamps,
     complete_update: |_subresource, new, _old, now| slice::set_taint_timestamps(new, now),
     validate: slice::check,
     validate_update: slice::check_update,
@@ -102,7 +102,7 @@ pub static RESOURCE_SLICE: Kind = Kind {
             .into_iter()
             .collect()
     },
-    fields: &["spec.nodeName", "spec.driver"],
+    selectable_fields: &["spec.nodeName", "spec.driver"],
     columns: &[
         NAME,
         column("Node", "string", 0, "Node that has the devices."),

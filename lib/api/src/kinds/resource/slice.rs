@@ -38,7 +38,11 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
     check_pool(&pool.get("name"), errors);
     if pool.get("resourceSliceCount").number().unwrap_or(0) <= 0 {
         let count = pool.get("resourceSliceCount");
-        count.quote(&json!(count.number().unwrap_or(0)), "must be greater than zero", errors);
+        count.invalid_value(
+            &json!(count.number().unwrap_or(0)),
+            "must be greater than zero",
+            errors,
+        );
     }
     if pool.get("generation").number().is_some_and(|number| number < 0) {
         pool.get("generation").invalid("must be greater than or equal to zero", errors);
@@ -47,10 +51,14 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
     let devices = spec.get("devices");
     let counters = spec.get("sharedCounters");
     if devices.is_set() && counters.is_set() {
-        spec.quote(&json!(""), "only one of `sharedCounters` or `devices` is allowed", errors);
+        spec.invalid_value(
+            &json!(""),
+            "only one of `sharedCounters` or `devices` is allowed",
+            errors,
+        );
     }
     let per_device = *spec.get("perDeviceNodeSelection").value == json!(true);
-    let limit = if devices.each().any(|device| uses_advanced_features(&device)) {
+    let limit = if devices.elements().any(|device| uses_advanced_features(&device)) {
         ADVANCED_DEVICES_MAX
     } else {
         DEVICES_MAX
@@ -73,7 +81,7 @@ pub(super) fn set_taint_timestamps(slice: &mut Value, now: Timestamp) {
 }
 
 fn uses_advanced_features(device: &At<'_>) -> bool {
-    let has_lists = device.members("attributes").any(|(_, attribute)| {
+    let has_lists = device.entries("attributes").any(|(_, attribute)| {
         LIST_ATTRIBUTE_FIELDS.iter().any(|list| attribute.get(list).is_set())
     });
     has_lists || !device.get("taints").is_empty() || !device.get("consumesCounters").is_empty()
@@ -92,7 +100,7 @@ fn node_selection_fields(
         node.invalid(empty_name_detail, errors);
     } else if node.is_set() {
         set_fields.push("`nodeName`");
-        node.named(names::dns_subdomain, errors);
+        node.validate_if_non_empty(names::dns_subdomain, errors);
     }
     if selector.is_set() {
         set_fields.push("`nodeSelector`");
@@ -125,7 +133,7 @@ fn check_node_selection(spec: &At<'_>, errors: &mut Errors) {
         0 => spec.required(EXACTLY_ONE_DETAIL, errors),
         1 => {}
         _ => {
-            spec.quote(
+            spec.invalid_value(
                 &json!(format!("{{{}}}", set_fields.join(", "))),
                 format!("{EXACTLY_ONE_DETAIL}, but multiple fields are set"),
                 errors,
@@ -143,13 +151,13 @@ fn check_device(device: &At<'_>, per_device: bool, errors: &mut Errors) {
         let detail = format!(
             "the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}"
         );
-        device.quote(&json!(count), detail, errors);
+        device.invalid_value(&json!(count), detail, errors);
     }
-    for (name, attribute) in device.members("attributes") {
+    for (name, attribute) in device.entries("attributes") {
         check_attribute_name(name, &attributes, errors);
         check_attribute(&attribute, errors);
     }
-    for (name, amount) in device.members("capacity") {
+    for (name, amount) in device.entries("capacity") {
         check_attribute_name(name, &capacities, errors);
         capacity::check(
             &amount,
@@ -179,7 +187,7 @@ fn check_device_node_selection(device: &At<'_>, per_device: bool, errors: &mut E
         if ["nodeName", "nodeSelector", "allNodes"].iter().any(|field| device.get(field).is_set()) {
             let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if \
                           `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
-            device.quote(&Value::Null, detail, errors);
+            device.invalid_value(&Value::Null, detail, errors);
         }
         return;
     }
@@ -187,7 +195,7 @@ fn check_device_node_selection(device: &At<'_>, per_device: bool, errors: &mut E
     match set_fields.len() {
         0 => device.required(EXACTLY_ONE_DETAIL, errors),
         1 => {}
-        _ => device.quote(
+        _ => device.invalid_value(
             &json!(format!("{{{}}}", set_fields.join(", "))),
             EXACTLY_ONE_DETAIL,
             errors,
@@ -202,7 +210,7 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
     for version in
         [attribute.get("version")].into_iter().filter(At::is_set).chain(attribute.items("versions"))
     {
-        if !kontiki_cel::is_version(version.text()) {
+        if !kontiki_cel::is_semver(version.text()) {
             version.invalid("must be a string compatible with semver.org spec 2.0.0", errors);
         }
         version.max_bytes(VALUE_BYTES_MAX, errors);
@@ -213,7 +221,7 @@ fn check_attribute(attribute: &At<'_>, errors: &mut Errors) {
         .filter(|field| attribute.get(field).is_set());
     match set_values.count() {
         1 => {}
-        0 => attribute.quote(&json!(""), "exactly one value must be specified", errors),
+        0 => attribute.invalid_value(&json!(""), "exactly one value must be specified", errors),
         _ => attribute.invalid("exactly one value must be specified", errors),
     }
 }
@@ -227,9 +235,9 @@ fn check_counters(set: &At<'_>, name: &str, errors: &mut Errors) {
         return counters.required("", errors);
     }
     if counters.len() > COUNTERS_MAX {
-        return counters.too_many(COUNTERS_MAX, errors);
+        return counters.max_items(COUNTERS_MAX, errors);
     }
-    for (counter, _) in set.members("counters") {
+    for (counter, _) in set.entries("counters") {
         let reasons = names::dns_label(counter).into_iter();
         errors.extend(
             reasons.map(|reason| FieldError::invalid(&counters.path, &json!(counter), reason)),

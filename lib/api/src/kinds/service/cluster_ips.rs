@@ -38,7 +38,7 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     let spec = At::root(service).get("spec");
     let cluster_ip = spec.get("clusterIP");
     let list = spec.get("clusterIPs");
-    match (cluster_ip.text(), list.each().next()) {
+    match (cluster_ip.text(), list.elements().next()) {
         ("", Some(_)) => list.invalid("must be empty when `clusterIP` is not specified", errors),
         ("", None) => {}
         (_, None) => list.required("", errors),
@@ -56,7 +56,7 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     }
     spec.get("ipFamilyPolicy").one_of(POLICIES, errors);
     let errors_before = errors.len();
-    for (index, address) in list.each().enumerate() {
+    for (index, address) in list.elements().enumerate() {
         if index == 0 && address.text() == "None" {
             if list.len() > 1 {
                 list.invalid("'None' must be the first and only value", errors);
@@ -78,11 +78,11 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
     if list.len() > 1
         && !FAMILIES
             .iter()
-            .all(|expected| list.each().any(|address| family(address.text()) == *expected))
+            .all(|expected| list.elements().any(|address| family(address.text()) == *expected))
     {
         list.invalid("may specify no more than one IP for each IP family", errors);
     }
-    for (index, (address, expected)) in list.each().zip(&families).enumerate() {
+    for (index, (address, expected)) in list.elements().zip(&families).enumerate() {
         if FAMILIES.contains(&expected.text()) && family(address.text()) != expected.text() {
             let detail = format!(
                 "expected an {} value as indicated by `ipFamilies[{index}]`",

@@ -104,8 +104,7 @@ pub fn complete_pre_dual_stack(service: &mut Value) {
 ///
 /// # Errors
 /// The fields are inconsistent or require a family that is not configured.
-#[deprecated(note = "complete=>complete_ip_families")]
-pub fn complete(
+pub fn complete_ip_families(
     service: &mut Value,
     old: Option<&Value>,
     configured: &[&str],

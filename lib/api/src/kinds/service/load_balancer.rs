@@ -46,7 +46,7 @@ pub(super) fn check_source_ranges(service: &Value, errors: &mut Errors) {
     {
         source.forbidden(LOAD_BALANCER_ONLY_DETAIL, errors);
     }
-    let field_ranges = ranges.each().map(|range| (range.text(), range.path));
+    let field_ranges = ranges.elements().map(|range| (range.text(), range.path));
     let annotation_ranges = annotation_ranges
         .filter(|text| !text.trim().is_empty())
         .into_iter()
@@ -68,7 +68,7 @@ pub(super) fn check(service: &At<'_>, old: &At<'_>, errors: &mut Errors) {
     }
     let old_ips: Vec<&str> =
         old.items("status.loadBalancer.ingress").map(|ingress| ingress.get("ip").text()).collect();
-    for ingress in ingress.each() {
+    for ingress in ingress.elements() {
         let [address, mode, name] = ["ip", "ipMode", "hostname"].map(|field| ingress.get(field));
         if !address.is_empty() && !old_ips.contains(&address.text()) {
             cidr::check_address(&address, errors);
@@ -78,7 +78,7 @@ pub(super) fn check(service: &At<'_>, old: &At<'_>, errors: &mut Errors) {
             (true, true) => mode.forbidden("may not be specified when `ip` is not set", errors),
             _ => mode.one_of(&["Proxy", "VIP"], errors),
         }
-        name.named(names::dns_subdomain, errors);
+        name.validate_if_non_empty(names::dns_subdomain, errors);
         if name.text().parse::<IpAddr>().is_ok() {
             name.invalid("must be a DNS name, not an IP address", errors);
         }

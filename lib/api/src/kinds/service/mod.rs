@@ -13,11 +13,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use self::cluster_ips::is_headless;
-pub use self::families::{complete, complete_pre_dual_stack};
+pub use self::families::{complete_ip_families, complete_pre_dual_stack};
 use super::{
     common::{
         AGE, NAME, age, column, default, ensure_map, format_map, items, items_mut, join_or_none,
-        keep, name,
+        name, restore_field,
     },
     core::check_endpoint_address,
 };
@@ -117,13 +117,13 @@ impl Strategy for ServiceStrategy {
     }
 
     fn prepare_for_update(&self, new: &mut Value, old: &Value) {
-        keep(new, old, "status");
+        restore_field(new, old, "status");
         drop_type_dependent_fields(new, old);
         // Preserve allocated node ports that the client omitted.
         let omits_health_check_port =
             new["spec"].get("healthCheckNodePort").is_none_or(|port| *port == 0);
         if omits_health_check_port && needs_health_check(new) && needs_health_check(old) {
-            keep(&mut new["spec"], &old["spec"], "healthCheckNodePort");
+            restore_field(&mut new["spec"], &old["spec"], "healthCheckNodePort");
         }
         ports::restore_node_ports(new, old);
     }

@@ -6,7 +6,7 @@ use super::*;
 fn service(spec: Value) -> Value {
     let mut object = json!({"metadata": {"name": "a"}, "spec": spec});
     ServiceStrategy.set_defaults(&mut object);
-    complete(&mut object, None, &["IPv4"]).unwrap();
+    complete_ip_families(&mut object, None, &["IPv4"]).unwrap();
     object
 }
 
@@ -16,7 +16,7 @@ const DUAL: &[&str] = &["IPv4", "IPv6"];
 fn completed(spec: Value, old: Option<&Value>, configured: &[&str]) -> String {
     let mut service = json!({ "spec": spec });
     ServiceStrategy.set_defaults(&mut service);
-    if let Err(errors) = complete(&mut service, old, configured) {
+    if let Err(errors) = complete_ip_families(&mut service, old, configured) {
         return errors[0].to_string();
     }
     let mut errors = Vec::new();

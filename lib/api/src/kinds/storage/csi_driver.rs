@@ -25,12 +25,12 @@ pub static CSI_DRIVER: Kind = Kind {
         default(spec, "volumeLifecycleModes", json!(["Persistent"]));
     },
     // The generation stays unset until the first spec change.
-    create: |object, _| drop(meta::remove(object, "generation")),
+    prepare_for_create: |object, _| drop(meta::remove(object, "generation")),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         spec.get("fsGroupPolicy").one_of(&["File", "None", "ReadWriteOnceWithFSType"], errors);
         let modes = spec.get("volumeLifecycleModes");
-        for mode in modes.each() {
+        for mode in modes.elements() {
             At::new(mode.value, &modes.path).one_of(&["Persistent", "Ephemeral"], errors);
         }
         check_tokens(&spec, errors);

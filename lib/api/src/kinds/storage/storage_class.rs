@@ -75,7 +75,7 @@ pub static STORAGE_CLASS: Kind = Kind {
 /// Validates `allowedTopologies` and rejects duplicate terms.
 fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
     let mut seen = Vec::new();
-    for term in terms.each() {
+    for term in terms.elements() {
         let mut keys = BTreeMap::new();
         for expression in term.items("matchLabelExpressions") {
             let key = expression.get("key");
@@ -88,7 +88,7 @@ fn check_topologies(terms: &At<'_>, errors: &mut Errors) {
                 .for_each(|reason| key.invalid(reason, errors));
             let mut set = BTreeSet::new();
             values
-                .each()
+                .elements()
                 .filter(|value| !set.insert(value.text()))
                 .for_each(|value| value.duplicate(errors));
             if keys.insert(key.text(), set).is_some() {
@@ -109,7 +109,7 @@ pub(super) fn check_driver(at: &At<'_>, errors: &mut Errors) {
         let lower = at.text().to_lowercase();
         names::qualified_name(&lower)
             .into_iter()
-            .for_each(|reason| at.quote(&json!(lower), reason, errors));
+            .for_each(|reason| at.invalid_value(&json!(lower), reason, errors));
     }
 }
 

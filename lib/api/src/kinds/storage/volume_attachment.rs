@@ -19,7 +19,7 @@ const MESSAGE_BYTES_MAX: usize = 1024;
 
 pub static VOLUME_ATTACHMENT: Kind = Kind {
     metadata_kept_by_status: crate::strategy::USER_METADATA,
-    create: |object, _now| object["status"] = json!({"attached": false}),
+    prepare_for_create: |object, _now| object["status"] = json!({"attached": false}),
     validate: |object, errors| {
         let spec = At::root(object).get("spec");
         sources::check_driver(&spec.get("attacher"), errors);
@@ -115,7 +115,7 @@ fn check_inline(volume: &At<'_>, errors: &mut Errors) {
 fn check_status(status: &At<'_>, errors: &mut Errors) {
     let metadata = status.get("attachmentMetadata");
     let total_bytes: usize =
-        status.members("attachmentMetadata").map(|(key, value)| key.len() + value.len()).sum();
+        status.entries("attachmentMetadata").map(|(key, value)| key.len() + value.len()).sum();
     if total_bytes > METADATA_BYTES_MAX {
         errors.push(FieldError::too_long(&metadata.path, METADATA_BYTES_MAX));
     }

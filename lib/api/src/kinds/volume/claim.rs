@@ -46,14 +46,14 @@ pub fn check_spec(spec: &At<'_>, errors: &mut Errors) {
     } else {
         check_positive(&storage, errors);
     }
-    spec.get("storageClassName").named(names::dns_subdomain, errors);
+    spec.get("storageClassName").validate_if_non_empty(names::dns_subdomain, errors);
     spec.get("volumeMode").one_of(VOLUME_MODES, errors);
     let [source, source_ref] = ["dataSource", "dataSourceRef"].map(|field| spec.get(field));
     check_data_source(&source, errors);
     check_data_source(&source_ref, errors);
-    source_ref.get("namespace").named(names::dns_label, errors);
+    source_ref.get("namespace").validate_if_non_empty(names::dns_label, errors);
     check_data_sources_match(spec, errors);
-    spec.get("volumeAttributesClassName").named(names::dns_subdomain, errors);
+    spec.get("volumeAttributesClassName").validate_if_non_empty(names::dns_subdomain, errors);
 }
 
 fn check_data_source(source: &At<'_>, errors: &mut Errors) {
@@ -69,7 +69,7 @@ fn check_data_source(source: &At<'_>, errors: &mut Errors) {
             errors,
         );
     }
-    group.named(names::dns_subdomain, errors);
+    group.validate_if_non_empty(names::dns_subdomain, errors);
 }
 
 /// Requires `dataSource` and `dataSourceRef` to match if both are set.
@@ -80,14 +80,14 @@ fn check_data_sources_match(spec: &At<'_>, errors: &mut Errors) {
     let path = json!({});
     match source.is_set() && source_ref.is_set() {
         true if !source_ref.get("namespace").is_empty() => {
-            spec.quote(
+            spec.invalid_value(
                 &path,
                 "may not be specified when dataSourceRef.namespace is specified",
                 errors,
             );
         }
         true if !["apiGroup", "kind", "name"].iter().all(|field| is_equal(field)) => {
-            spec.quote(&path, "must match dataSourceRef", errors);
+            spec.invalid_value(&path, "must match dataSourceRef", errors);
         }
         _ => {}
     }
@@ -101,11 +101,11 @@ pub fn check_template(template: &At<'_>, errors: &mut Errors) {
 
 /// Validates labels and annotations, and forbids all other metadata.
 pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
-    for (key, _) in metadata.members("annotations") {
+    for (key, _) in metadata.entries("annotations") {
         let at = metadata.get("annotations");
         names::qualified_name(&key.to_lowercase())
             .into_iter()
-            .for_each(|reason| at.quote(&json!(key), reason, errors));
+            .for_each(|reason| at.invalid_value(&json!(key), reason, errors));
     }
     validate::labels(metadata.value.get("labels"), &format!("{}.labels", metadata.path), errors);
     for (_, reported_field) in
@@ -117,11 +117,12 @@ pub fn check_template_metadata(metadata: &At<'_>, errors: &mut Errors) {
 
 /// Validates the access modes of a PVC or PV.
 pub fn check_access_modes(modes: &At<'_>, errors: &mut Errors) {
-    for mode in modes.each() {
+    for mode in modes.elements() {
         mode.with_path(&modes.path).one_of(ACCESS_MODES, errors);
     }
-    let has_read_write_once_pod = modes.each().any(|mode| mode.text() == "ReadWriteOncePod");
-    if has_read_write_once_pod && modes.each().any(|mode| ACCESS_MODES[..3].contains(&mode.text()))
+    let has_read_write_once_pod = modes.elements().any(|mode| mode.text() == "ReadWriteOncePod");
+    if has_read_write_once_pod
+        && modes.elements().any(|mode| ACCESS_MODES[..3].contains(&mode.text()))
     {
         modes.forbidden("may not use ReadWriteOncePod with other access modes", errors);
     }
@@ -132,7 +133,7 @@ pub fn check_capacity(at: &At<'_>, errors: &mut Errors) {
     if let Some(quantity) =
         at.text().parse::<Quantity>().ok().filter(|quantity| quantity.is_negative())
     {
-        at.quote(&json!(quantity.whole()), "must be a valid resource quantity", errors);
+        at.invalid_value(&json!(quantity.value()), "must be a valid resource quantity", errors);
     }
 }
 

@@ -95,7 +95,7 @@ pub fn check(kind: &str, source: &At<'_>, is_persistent: bool, errors: &mut Erro
         }
         "storageos" => {
             source.get("volumeName").require_valid_name(names::dns_label, errors);
-            source.get("volumeNamespace").named(names::dns_label, errors);
+            source.get("volumeNamespace").validate_if_non_empty(names::dns_label, errors);
             check_secret_ref(&source.get("secretRef"), is_persistent, errors);
         }
         "quobyte" => check_quobyte(source, errors),
@@ -117,7 +117,7 @@ pub fn check(kind: &str, source: &At<'_>, is_persistent: bool, errors: &mut Erro
                 secret
                     .get("name")
                     .with_path(source.path.field("name"))
-                    .named(names::dns_subdomain, errors);
+                    .validate_if_non_empty(names::dns_subdomain, errors);
             }
         }
         _ => {}
@@ -147,7 +147,7 @@ fn check_endpoints_namespace(namespace: &At<'_>, errors: &mut Errors) {
         namespace
             .invalid("if the endpointnamespace is set, it must be a valid namespace name", errors);
     }
-    namespace.named(names::dns_label, errors);
+    namespace.validate_if_non_empty(names::dns_label, errors);
 }
 
 /// Validates a reference to a Secret with storage credentials. A PersistentVolume must also specify
@@ -165,7 +165,7 @@ fn check_flocker(source: &At<'_>, errors: &mut Errors) {
     match (name.is_empty(), uuid.is_empty()) {
         (true, true) => source.required("one of datasetName and datasetUUID is required", errors),
         (false, false) => {
-            source.quote(
+            source.invalid_value(
                 &json!("resource"),
                 "datasetName and datasetUUID can not be specified simultaneously",
                 errors,
@@ -273,10 +273,14 @@ fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
 
 fn check_flex(source: &At<'_>, errors: &mut Errors) {
     source.require_fields(&["driver"], errors);
-    for (key, option) in source.members("options") {
+    for (key, option) in source.entries("options") {
         let domain = format!(".{}", key.split('/').next().unwrap_or_default().to_lowercase());
         if domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io") {
-            option.quote(&json!(key), "kubernetes.io and k8s.io namespaces are reserved", errors);
+            option.invalid_value(
+                &json!(key),
+                "kubernetes.io and k8s.io namespaces are reserved",
+                errors,
+            );
         }
     }
 }

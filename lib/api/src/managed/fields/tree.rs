@@ -12,8 +12,7 @@ pub(super) fn node(value: &Value) -> Option<&Map<String, Value>> {
     value.as_object()
 }
 
-#[deprecated(note = "below=>children")]
-pub(super) fn below(
+pub(super) fn children(
     node: &Map<String, Value>,
 ) -> impl Iterator<Item = (&String, &Map<String, Value>)> {
     node.iter()
@@ -52,7 +51,7 @@ pub(super) fn insert(set: &mut Map<String, Value>, path: &[PathElement<'_>]) {
 }
 
 pub(super) fn union_into(set: &mut Map<String, Value>, other: &Map<String, Value>) {
-    for (element, theirs) in below(other) {
+    for (element, theirs) in children(other) {
         match set.get_mut(element) {
             Some(Value::Object(ours)) => {
                 let member = is_member(ours) || is_member(theirs);
@@ -70,7 +69,7 @@ pub(super) fn union_into(set: &mut Map<String, Value>, other: &Map<String, Value
 
 /// Removes the members of `other` and, if `recursive` is set, their descendants.
 pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>, recursive: bool) {
-    for (element, theirs) in below(other) {
+    for (element, theirs) in children(other) {
         let Some(ours) = set.get_mut(element).and_then(Value::as_object_mut) else { continue };
         let stays_member = is_member(ours) && !is_member(theirs);
         if recursive && is_member(theirs) {
@@ -92,7 +91,7 @@ pub(super) fn subtract(set: &mut Map<String, Value>, other: &Map<String, Value>,
 }
 
 pub(super) fn is_subset(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
-    below(set).all(|(element, ours)| {
+    children(set).all(|(element, ours)| {
         let theirs = other.get(element).and_then(node);
         theirs.is_some_and(|theirs| {
             (is_member(theirs) || !is_member(ours)) && is_subset(ours, theirs)
@@ -105,7 +104,7 @@ pub(super) fn intersect(
     other: &Map<String, Value>,
 ) -> Map<String, Value> {
     let mut common = Map::new();
-    for (element, ours) in below(set) {
+    for (element, ours) in children(set) {
         if let Some(theirs) = other.get(element).and_then(node)
             && let Some(kept) =
                 build_node(is_member(ours) && is_member(theirs), intersect(ours, theirs))
@@ -117,7 +116,7 @@ pub(super) fn intersect(
 }
 
 pub(super) fn intersects(set: &Map<String, Value>, other: &Map<String, Value>) -> bool {
-    below(set).any(|(element, ours)| {
+    children(set).any(|(element, ours)| {
         other
             .get(element)
             .and_then(node)
@@ -130,7 +129,7 @@ pub(super) fn add_parent_fields<P: Copy>(
     schema: P,
     descend: &impl Fn(P, &str) -> (bool, P),
 ) -> Map<String, Value> {
-    let nodes = below(set).filter_map(|(element, ours)| {
+    let nodes = children(set).filter_map(|(element, ours)| {
         let (is_field, inner) = descend(schema, element);
         Some((
             element.clone(),
@@ -158,10 +157,10 @@ pub(super) fn collapse_atomic<P: Copy>(
 }
 
 pub(super) fn collect_paths(set: &Map<String, Value>, prefix: &str, found: &mut Vec<String>) {
-    for (element, _) in below(set).filter(|(_, node)| is_member(node)) {
+    for (element, _) in children(set).filter(|(_, node)| is_member(node)) {
         found.push(format!("{prefix}{}", print(element)));
     }
-    for (element, node) in below(set) {
+    for (element, node) in children(set) {
         collect_paths(node, &format!("{prefix}{}", print(element)), found);
     }
 }

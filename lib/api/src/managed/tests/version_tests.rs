@@ -1,7 +1,7 @@
 //! Field ownership across HPA v1 and v2, which represent the CPU target with different fields.
 
 use super::*;
-use crate::registry::{self, Resource, versions::BuiltIn};
+use crate::registry::{self, Resource, versions::BuiltInVersions};
 
 fn resource(version: &str) -> &'static Resource {
     registry::find("autoscaling", version, "horizontalpodautoscalers").unwrap()
@@ -23,8 +23,8 @@ fn apply_in(
     });
     config["spec"] = spec.clone();
     let writer = Writer { manager, api_version: &api_version, subresource: "", now: at(1) };
-    let ignored = FieldSet::of(&[&["status"]]);
-    let request = Application {
+    let ignored = FieldSet::from_paths(&[&["status"]]);
+    let request = ApplyParams {
         config: &config,
         writer,
         kind: "HorizontalPodAutoscaler",
@@ -32,8 +32,8 @@ fn apply_in(
         ignored: &ignored,
     };
     let live = live.map(|live| resource.to_served(live.clone()));
-    let object_schema = Owned::of(resource.type_().unwrap());
-    let applied = apply(&object_schema, &BuiltIn(resource), live.as_ref(), &request)?;
+    let object_schema = ObjectSchema::for_type(resource.type_().unwrap());
+    let applied = apply(&object_schema, &BuiltInVersions(resource), live.as_ref(), &request)?;
     Ok(resource.to_stored(applied))
 }
 
@@ -81,10 +81,10 @@ fn update_takes_ownership_from_manager_in_another_version() {
     new["spec"]["metrics"] = v2(70)["metrics"].clone();
     let writer =
         Writer { manager: "tool", api_version: "autoscaling/v2", subresource: "", now: at(2) };
-    let object_schema = Owned::of(resource("v2").type_().unwrap());
+    let object_schema = ObjectSchema::for_type(resource("v2").type_().unwrap());
     update(
         &object_schema,
-        &BuiltIn(resource("v2")),
+        &BuiltInVersions(resource("v2")),
         &live,
         &mut new,
         &FieldSet::default(),

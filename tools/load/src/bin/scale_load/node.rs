@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result};
 use jiff::Timestamp;
 use kontiki_api::object::Identity;
-use kontiki_simulated::node::{self as simulated, Machine};
+use kontiki_simulated::node::{self as simulated, NodeDetails};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -232,7 +232,7 @@ impl Node {
 
     fn manifest(&self, run: &str) -> Value {
         let id = format!("{:032x}", rand::random::<u128>());
-        let machine = Machine {
+        let machine = NodeDetails {
             name: &self.name,
             address: &self.address(),
             id: &id,

@@ -171,7 +171,7 @@ impl Pods {
                 .await;
         }
         let patch = Call::new(Verb::Patch, "pods/status", format!("{path}/status"));
-        let details = pod_status::Facts {
+        let details = pod_status::PodDetails {
             uid,
             host_ip: &self.node.address(),
             pod_ip: &self.node.pod_address(pod.host_octet),

@@ -83,7 +83,7 @@ pub fn is_changed_by_client(earlier: &Value, live: &Value) -> bool {
 
 /// Whether a client owns a field, other than a finalizer, that it did not own `earlier`.
 pub fn has_client_gained_fields(earlier: &Value, live: &Value) -> bool {
-    let finalizers = FieldSet::of(&[&["metadata", "finalizers"]]);
+    let finalizers = FieldSet::from_paths(&[&["metadata", "finalizers"]]);
     client_entries(live).any(|entry| {
         !decode_fields(entry)
             .difference(&owned_fields(earlier, entry))
