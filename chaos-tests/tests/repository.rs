@@ -63,14 +63,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("controllers", "backoff host duration api vpa routes client metrics ingress proxy"),
     ("scheduler", "backoff api client metrics"),
     ("controllers/autoscaler", "backoff host api client metrics scheduler yaml"),
-    ("proxy", "host metrics api routes client ingress"),
+    ("proxy", "backoff host metrics api routes client ingress"),
     ("proxy/ingress", "routes"),
     ("kubelet", "backoff host api yaml client proto metrics shim"),
     ("kubelet/shim", ""),
     ("kubelet/simulated", ""),
     (
         "deploy/node",
-        "host metrics yaml api store apiserver client controllers scheduler autoscaler proxy \
+        "backoff host metrics yaml api store apiserver client controllers scheduler autoscaler proxy \
          kubelet pki",
     ),
     (

@@ -395,7 +395,7 @@ impl Proxier {
         let family = table.family;
         table.rejected.retain(|key, _| !keys.contains(key));
         drop(self.failures.record(
-            Part::RejectedServices(family),
+            Component::RejectedServices(family),
             table.rejected.values().next().cloned().map_or(Ok(()), Err),
         ));
         let script = table.apply_changes(
@@ -416,7 +416,7 @@ impl Proxier {
         let affinity_script = if rebuild { table.affinity_script().await } else { String::new() };
         if !is_needed {
             self.failures.clear(Component::Services(family));
-            self.failures.clear(Part::BaseRules(family));
+            self.failures.clear(Component::BaseRules(family));
         } else if !script.is_empty() {
             let script = script + &table.generation.renew(&base::table_name(family));
             if let Err(error) =
@@ -429,13 +429,13 @@ impl Proxier {
                 table.is_applied = false;
                 if rebuild {
                     drop(self.failures.record(
-                        Part::BaseRules(family),
+                        Component::BaseRules(family),
                         table.exclude_rejected_service(&self.base_rules(family, pod_cidr)).await,
                     ));
                 }
                 return false;
             }
-            self.failures.clear(Part::BaseRules(family));
+            self.failures.clear(Component::BaseRules(family));
             table.is_applied = true;
             if rebuild {
                 conntrack::settings::apply();

@@ -80,7 +80,7 @@ impl Chain {
                 .encrypt(value, context.key.as_bytes())
                 .map(Bytes::from)
                 .map_err(TransformError::Cipher),
-            Provider::Keys(keys) => keys.seal(value, context),
+            Provider::Keys(keys) => keys.encrypt(value, context),
             Provider::Kms(service) => {
                 service.encrypt(value, context.key.as_bytes(), Timestamp::now())
             }

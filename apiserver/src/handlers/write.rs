@@ -237,7 +237,9 @@ async fn store_new(
         }
         match created? {
             None => {
-                return Err(namespace::precondition_error(server.admission.context(), request).await);
+                return Err(
+                    namespace::precondition_error(server.admission.context(), request).await
+                );
             }
             Some(
                 WriteResult::Stored(encoded)

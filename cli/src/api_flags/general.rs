@@ -15,7 +15,7 @@ pub struct Arguments {
     #[arg(
         long,
         default_value = "30000-32767",
-        value_parser = NodePorts::parse,
+        value_parser = NodePortRange::parse,
         env = "KONTIKI_SERVICE_NODE_PORT_RANGE"
     )]
     pub service_node_port_range: NodePortRange,

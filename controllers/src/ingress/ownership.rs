@@ -176,7 +176,7 @@ impl View<'_> {
                 return Ok(if is_delegate {
                     Role::Dependent
                 } else {
-                    Role::Guest { of: owner.source.namespace.clone() }
+                    Role::Guest { owner_namespace: owner.source.namespace.clone() }
                 });
             }
             // Without an owner, a guest is about to become one.

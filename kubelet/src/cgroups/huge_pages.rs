@@ -14,7 +14,7 @@ pub const PREFIX: &str = "hugepages-";
 pub type HugePages = BTreeMap<u64, u64>;
 
 /// The node's huge page pools, read once at startup.
-pub static NODE_POOLS: LazyLock<HugePages> =
+pub static HUGE_PAGE_POOLS: LazyLock<HugePages> =
     LazyLock::new(|| read(Path::new("/sys/kernel/mm/hugepages")));
 
 fn read(directory: &Path) -> HugePages {
@@ -46,7 +46,7 @@ pub fn resource_name(size: u64) -> String {
 }
 
 /// A page size as the hugetlb controller names it, such as `2MB`.
-pub fn cgroup_name(size: u64) -> String {
+pub fn hugetlb_page_size(size: u64) -> String {
     format_size(size, "B")
 }
 
@@ -56,10 +56,12 @@ impl Hierarchies {
     pub fn limit_huge_pages(&self, path: &str, limits: &HugePages) -> io::Result<()> {
         let file = if self.version() == Version::V1 { "limit_in_bytes" } else { "max" };
         let Some(directory) = self.directory("hugetlb", path) else { return Ok(()) };
-        for size in
-            NODE_POOLS.iter().filter(|(_, total_bytes)| **total_bytes > 0).map(|(size, _)| size)
+        for size in HUGE_PAGE_POOLS
+            .iter()
+            .filter(|(_, total_bytes)| **total_bytes > 0)
+            .map(|(size, _)| size)
         {
-            let file = directory.join(format!("hugetlb.{}.{file}", cgroup_name(*size)));
+            let file = directory.join(format!("hugetlb.{}.{file}", hugetlb_page_size(*size)));
             // Without the hugetlb controller, the limit is not enforced.
             if file.exists() {
                 fs::write(file, limits.get(size).copied().unwrap_or(0).to_string())?;

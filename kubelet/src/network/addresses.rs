@@ -9,9 +9,9 @@ use kontiki_api::cidr::Cidr;
 
 /// A range of pod addresses, such as `10.244.1.0/24` or `fd00:10:244:1::/64`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PodRange(Cidr);
+pub struct PodCidr(Cidr);
 
-impl PodRange {
+impl PodCidr {
     /// Parses `address/prefix`. The range must have at least four addresses.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
@@ -64,7 +64,7 @@ pub struct IpAllocator {
 impl IpAllocator {
     /// Allocates one address from each range to a sandbox. Returns `None` if any range is
     /// exhausted.
-    pub fn allocate(&mut self, ranges: &[PodRange], sandbox: &str) -> Option<Vec<IpAddr>> {
+    pub fn allocate(&mut self, ranges: &[PodCidr], sandbox: &str) -> Option<Vec<IpAddr>> {
         let allocated: Vec<IpAddr> = ranges
             .iter()
             .map(|range| range.next_free(|address| self.owners.contains_key(address), &self.last))
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn allocation_wraps_around_and_never_duplicates_an_address() {
         for (range, first) in [("10.244.1.0/29", "10.244.1."), ("fd00::1:0/125", "fd00::1:")] {
-            let range = [PodRange::parse(range).unwrap()];
+            let range = [PodCidr::parse(range).unwrap()];
             let mut addresses = IpAllocator::default();
             let mut allocated = Vec::new();
             while let Some(address) = addresses.allocate(&range, &format!("s{}", allocated.len())) {
@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn allocation_continues_after_the_last_address() {
         let [first, second] =
-            ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodRange::parse(range).unwrap());
+            ["10.244.1.0/24", "fd00:1::/64"].map(|range| PodCidr::parse(range).unwrap());
         for (last, next) in [("10.244.1.9", "10.244.1.10"), ("10.244.1.254", "10.244.1.2")] {
             let last = ["fd00:1::7", last].map(|address| address.parse().unwrap());
             assert_eq!(first.next_free(|_| false, &last), Some(next.parse().unwrap()));
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn invalid_ranges_are_rejected() {
         for text in ["", "10.0.0.0", "10.0.0.0/31", "10.0.0.0/0", "x/24"] {
-            assert_eq!(PodRange::parse(text), None, "{text}");
+            assert_eq!(PodCidr::parse(text), None, "{text}");
         }
     }
 }

@@ -26,7 +26,7 @@ use rtnetlink::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-use super::addresses::PodRange;
+use super::addresses::PodCidr;
 
 pub const NAME: &str = "kontiki-wg";
 /// The UDP listen port. It differs from WireGuard's default port, which a VPN on the machine may
@@ -38,7 +38,7 @@ const PEERS_PER_MESSAGE: usize = 100;
 type Key = [u8; 32];
 /// Pairs of pod CIDR and node address, keyed by the peer's public key. The first address is the
 /// peer's endpoint.
-pub type Peers = BTreeMap<Key, Vec<(PodRange, IpAddr)>>;
+pub type Peers = BTreeMap<Key, Vec<(PodCidr, IpAddr)>>;
 
 pub fn parse_key(text: &str) -> Option<Key> {
     BASE64_STANDARD.decode(text).ok()?.try_into().ok()

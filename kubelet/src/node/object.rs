@@ -303,7 +303,7 @@ pub fn status(
 ) -> Value {
     let mut capacity = resource_list(&options.capacity);
     let mut allocatable = resource_list(&options.allocatable());
-    for (page_size, bytes) in &*huge_pages::NODE_POOLS {
+    for (page_size, bytes) in &*huge_pages::HUGE_PAGE_POOLS {
         let quantity = if *bytes > 0 { format!("{}Ki", bytes / 1024) } else { "0".to_owned() };
         capacity[huge_pages::resource_name(*page_size)] = json!(quantity);
         allocatable[huge_pages::resource_name(*page_size)] = json!(quantity);

@@ -143,7 +143,7 @@ pub fn pid_namespace_mode(pod: &Pod) -> PidMode {
     if spec.and_then(|spec| spec.share_process_namespace).unwrap_or(false) {
         PidMode::Pod
     } else {
-        Processes::Container
+        PidMode::Container
     }
 }
 

@@ -527,7 +527,7 @@ fn pid_namespace_mode(pod: &Pod, name: &str, observed: &Observed) -> PidMode {
         .and_then(|target| observed.newest(target))
         .filter(|target| target.state == ContainerState::Running);
     match target {
-        Some(target) if pod_mode == Processes::Container => Processes::Target(target.id.clone()),
+        Some(target) if pod_mode == PidMode::Container => PidMode::Target(target.id.clone()),
         _ => pod_mode,
     }
 }

@@ -112,7 +112,9 @@ impl Selector {
 
     /// Worst-case cost of evaluation against one device, as kube-apiserver estimates it.
     fn cost(&self) -> u64 {
-        self.0.as_ref().map_or(0, |program| program.cost(&ENVIRONMENT, Sizes::PerVariable(&EXTENT)))
+        self.0
+            .as_ref()
+            .map_or(0, |program| program.cost(&ENVIRONMENT, VariableSizes::PerVariable(&EXTENT)))
     }
 
     /// Returns whether the selector matches `device`, and adds the evaluation cost to `spent`.

@@ -359,7 +359,9 @@ mod tests {
             let program = Program::compile(source, &environment())
                 .unwrap_or_else(|issues| panic!("{issues}"));
             assert!(
-                program.cost(&environment(), Sizes::Uniform(&crate::DeclaredSize::default())) > 0
+                program
+                    .cost(&environment(), VariableSizes::Uniform(&crate::DeclaredSize::default()))
+                    > 0
                     || *source == brackets,
                 "{source}"
             );

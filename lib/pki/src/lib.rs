@@ -50,7 +50,7 @@ impl CertificateKeyPair {
         )
     }
 
-    /// Reads the files written by [`Pair::write`].
+    /// Reads the files written by [`CertificateKeyPair::write`].
     pub fn read(directory: &Path, name: &str) -> Result<Self> {
         let read = |extension: &str| {
             let path = directory.join(format!("{name}.{extension}"));

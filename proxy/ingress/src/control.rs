@@ -57,7 +57,7 @@ pub fn build_id() -> io::Result<String> {
 }
 
 /// Receives the proxy's [`build_id`] and listening sockets.
-pub async fn receive_greeting(stream: &mut UnixStream) -> io::Result<(String, Vec<OwnedFd>)> {
+pub async fn receive_handshake(stream: &mut UnixStream) -> io::Result<(String, Vec<OwnedFd>)> {
     receive(stream, RESPONSE_BYTES_MAX).await
 }
 

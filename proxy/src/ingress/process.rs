@@ -73,7 +73,7 @@ impl Process {
             }
             stream => stream?,
         };
-        let greeting = timeout(RESPONSE_TIMEOUT, control::receive_greeting(&mut stream)).await;
+        let greeting = timeout(RESPONSE_TIMEOUT, control::receive_handshake(&mut stream)).await;
         let (build_id, sockets) = greeting.map_err(|_| kill_unresponsive(&stream))??;
         for socket in sockets.into_iter().map(TcpListener::from) {
             self.sockets.insert(socket.local_addr()?.port(), socket);

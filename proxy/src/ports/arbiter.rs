@@ -70,7 +70,7 @@ pub(super) async fn run(options: &Options, sources: Sources<'_>, cancel: &Cancel
             let result =
                 arbiter.decide().await.context("cannot read the machine's listening ports");
             let is_stable =
-                options.failures.record(Part::ListeningSockets, result).unwrap_or(false);
+                options.failures.record(Component::ListeningSockets, result).unwrap_or(false);
             next_poll = (!is_stable).then(|| Instant::now() + super::poll_interval());
         }
         tokio::select! {

@@ -234,11 +234,11 @@ fn import_state(
     plan: impl FnOnce(&schema::SnapshotMetadata) -> Result<(Identity, Vec<Entry>), BackupError>,
 ) -> Result<Identity, BackupError> {
     let database =
-        Database::open(&state_dir.join(directories::UNFINISHED), &Budget::new(ROCKSDB_BYTES))?;
+        Database::open(&state_dir.join(directories::STAGING), &Budget::new(ROCKSDB_BYTES))?;
     let (identity, missing) = plan(&read(file, &database)?)?;
     crate::state::restore::prepare(&database, &identity, bump)?;
     crate::state::restore::catch_up(&database, missing)?;
     drop(database);
-    directories::finish(state_dir)?;
+    directories::promote_staging(state_dir)?;
     Ok(identity)
 }

@@ -7,13 +7,17 @@ use super::database::StateError;
 /// The file that holds the name of the current directory.
 const CURRENT: &str = "CURRENT";
 
+// Released names, kept for backward compatibility.
+#[doc(hidden)]
+pub use self::{STAGING as UNFINISHED, promote_staging as finish};
+
 /// Name prefix of current and former state directories.
 const STATE: &str = "state-";
 /// A new member's state directory.
 const FIRST: &str = "state-0";
 /// Staging directory for a snapshot restore. `CURRENT` never points to it, so a member cannot start
 /// from a partial restore after a crash.
-pub const UNFINISHED: &str = "state-unfinished";
+pub const STAGING: &str = "state-unfinished";
 
 /// Returns the name of the current directory, initializing it for a new member.
 ///
@@ -65,8 +69,8 @@ pub fn switch(root: &Path, name: &str) -> Result<(), StateError> {
 }
 
 /// Promotes the completed staging directory to the member's first state directory.
-pub fn finish(root: &Path) -> Result<(), StateError> {
-    std::fs::rename(root.join(UNFINISHED), root.join(FIRST))?;
+pub fn promote_staging(root: &Path) -> Result<(), StateError> {
+    std::fs::rename(root.join(STAGING), root.join(FIRST))?;
     switch(root, FIRST)
 }
 

@@ -57,7 +57,7 @@ pub fn cel(input: &[u8]) -> Result<()> {
         Ok(program) => {
             let _ = program.cost(
                 &environment,
-                Sizes::Uniform(&DeclaredSize { size: 100, ..DeclaredSize::default() }),
+                VariableSizes::Uniform(&DeclaredSize { size: 100, ..DeclaredSize::default() }),
             );
             program
         }

@@ -41,20 +41,20 @@ impl CaBundle {
     }
 
     /// Whether a client certificate chains to one of the CAs and is valid at `now`.
-    pub(super) fn has_signed(
+    pub(super) fn verifies(
         &self,
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> bool {
         self.verifier.verify_client_cert(leaf, intermediates, now).is_ok()
-            || self.has_signed_v1(leaf, now)
+            || self.verifies_v1(leaf, now)
     }
 
     /// Verifies an X.509 v1 certificate, which rustls rejects but Kubernetes accepts;
     /// `openssl x509 -req` creates them by default. It has no extensions and must be signed
     /// directly by one of the CAs.
-    fn has_signed_v1(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
+    fn verifies_v1(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
         let Ok(now) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else { return false };
         let is_signed_by = |ca: &CertificateDer<'_>| {

@@ -141,9 +141,9 @@ impl ClientVerifier {
     pub fn peer(&self, chain: &[CertificateDer<'_>], now: UnixTime) -> Peer {
         let Some((leaf, intermediates)) = chain.split_first() else { return Peer::default() };
         let is_user =
-            self.0.client_ca.as_ref().is_some_and(|ca| ca.has_signed(leaf, intermediates, now));
+            self.0.client_ca.as_ref().is_some_and(|ca| ca.verifies(leaf, intermediates, now));
         let is_front_proxy = self.0.front_proxy.as_ref().is_some_and(|(ca, front_proxy)| {
-            ca.has_signed(leaf, intermediates, now) && is_allowed(leaf, &front_proxy.allowed_names)
+            ca.verifies(leaf, intermediates, now) && is_allowed(leaf, &front_proxy.allowed_names)
         });
         // Ignore certificates that have already expired: they are not part of the verified path.
         let expires_at = chain

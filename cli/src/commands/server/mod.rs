@@ -65,7 +65,7 @@ pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
     if arguments.cluster_init.is_some() || join.is_some() {
         let options = cluster_options(arguments, flags, join)?;
         let agent_runtime = options.kubelet_port.map(|_| super::runtime()).transpose()?;
-        return runtime.block_on(run_in_cluster(arguments, flags, options, agent_runtime.as_ref()));
+        return runtime.block_on(run_managed(arguments, flags, options, agent_runtime.as_ref()));
     }
     flags.reject_group::<ClusterFlags>("requires --cluster-init or --join")?;
     flags.reject_group::<BackupFlags>("requires --cluster-init or --join")?;
@@ -182,7 +182,7 @@ fn cluster_options(
     })
 }
 
-async fn run_in_cluster(
+async fn run_managed(
     arguments: &Arguments,
     flags: &FlagValues,
     options: cluster::server::Options,

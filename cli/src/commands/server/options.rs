@@ -87,7 +87,7 @@ pub fn server_options(
         named_certificates: Vec::new(),
         signing: Signing::Local {
             key: credentials.service_account_key,
-            others: arguments.service_account_key_file.clone(),
+            verification_keys: arguments.service_account_key_file.clone(),
         },
         kubelet_client: Some(credentials.kubelet_client),
         kubelet_ca: Some(credentials.kubelet_ca),

@@ -90,7 +90,7 @@ impl Reporter {
                 .network
                 .current()
                 .into_iter()
-                .find(|(part, _)| *part == Part::BaseRules(Family::V4));
+                .find(|(part, _)| *part == Component::BaseRules(Family::V4));
             let base =
                 base.map(|(_, error)| format!("the proxy cannot install its base rules: {error}"));
             let pod_network_error = self
@@ -129,11 +129,11 @@ impl Reporter {
 
     fn messages(&self) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
-            Part::BaseRules(_)
-            | Part::RejectedServices(_)
+            Component::BaseRules(_)
+            | Component::RejectedServices(_)
             | Component::Services(_)
             | Component::PortLedger
-            | Part::ListeningSockets => (SERVICES, error),
+            | Component::ListeningSockets => (SERVICES, error),
             Component::Policies => (POLICIES, error),
             Component::Detector => (DETECTOR, error),
             Component::Ingress => (INGRESS, error),

@@ -66,7 +66,7 @@ fn renewed_certificate_is_served_at_next_handshake() {
         certificate: (file("apiserver.crt"), file("apiserver.key")),
         named_certificates: vec![],
         issuer: String::new(),
-        signing: Signing::Local { key: file("service-account.key"), others: vec![] },
+        signing: Signing::Local { key: file("service-account.key"), verification_keys: vec![] },
         kubelet_client: None,
         kubelet_ca: None,
         proxy_client: None,

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::config::Network;
 use crate::{
-    network::{addresses::PodRange, host_ports::HostPort},
+    network::{addresses::PodCidr, host_ports::HostPort},
     runtime::SandboxConfig,
 };
 
@@ -31,11 +31,11 @@ const BURST_BITS_MAX: i64 = i32::MAX as i64;
 pub fn build(
     network: &Network,
     pod: &SandboxConfig,
-    ranges: &[PodRange],
+    ranges: &[PodCidr],
 ) -> Result<Map<String, Value>> {
     let subnets = ranges
         .iter()
-        .map(PodRange::network)
+        .map(PodCidr::network)
         .map(|(address, prefix)| json!([{ "subnet": format!("{address}/{prefix}") }]));
     let mut values = Map::new();
     values.insert(IP_RANGES.to_owned(), subnets.collect());

@@ -19,7 +19,7 @@ use super::{
     plugin::{self, Invocation},
     runtime_config::IP_RANGES,
 };
-use crate::network::addresses::PodRange;
+use crate::network::addresses::PodCidr;
 
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between STATUS calls, and the upper bound of each call's timeout.
@@ -46,7 +46,7 @@ pub(super) enum NotReady {
 /// The current network of a node.
 pub struct Watcher {
     pub(super) options: Options,
-    pub(super) pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pub(super) pod_ranges: watch::Receiver<Vec<PodCidr>>,
     state: Mutex<Result<Arc<Network>, NotReady>>,
 }
 
@@ -60,7 +60,7 @@ struct Status {
 impl Watcher {
     /// Starts polling until the watcher is dropped. Returns only after the first poll, so that a
     /// kubelet restart does not make a working node NotReady.
-    pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodRange>>) -> Arc<Self> {
+    pub async fn start(options: Options, pod_ranges: watch::Receiver<Vec<PodCidr>>) -> Arc<Self> {
         if options.is_chained
             && let Err(error) = built_in::publish(&options.conf_dir)
         {

@@ -353,7 +353,7 @@ mod tests {
 
     use super::*;
     use crate::network::{
-        addresses::PodRange,
+        addresses::PodCidr,
         namespace::{run_in_namespace, run_on_thread, with_netlink},
     };
 
@@ -382,7 +382,7 @@ mod tests {
             with_netlink(async |handle| {
                 let route = |range: &str, via: Option<&str>| {
                     (
-                        PodRange::parse(range).unwrap().network(),
+                        PodCidr::parse(range).unwrap().network(),
                         via.map(|via| (Mode::Auto, via.parse::<IpAddr>().unwrap())),
                     )
                 };

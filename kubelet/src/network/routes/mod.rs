@@ -31,7 +31,7 @@ use self::{
     plan::{Announcement, Node, Peer},
 };
 use super::{
-    addresses::PodRange, forwarding, namespace::get_link_mtu, tunnel::LocalEndpoint, wireguard,
+    addresses::PodCidr, forwarding, namespace::get_link_mtu, tunnel::LocalEndpoint, wireguard,
 };
 
 /// Maximum interval between syncs, and the timeout of an API request during a sync.
@@ -62,7 +62,7 @@ impl PodRoutes {
 #[derive(Clone, Default)]
 pub struct State {
     /// The node's pod CIDRs, one of each family. Empty until pods can be connected.
-    pub ranges: watch::Sender<Vec<PodRange>>,
+    pub ranges: watch::Sender<Vec<PodCidr>>,
     /// The MTU of new pods. `None` uses the MTU of the node's interface.
     pub mtu: watch::Sender<Option<u32>>,
     /// The internal and external addresses of all nodes.
@@ -317,7 +317,7 @@ impl Router {
 
     async fn sync_routes(
         &mut self,
-        local_ranges: &[PodRange],
+        local_ranges: &[PodCidr],
         peers: &[Peer<'_>],
         setting: Mode,
     ) -> Result<()> {
@@ -363,7 +363,7 @@ impl Router {
         }
     }
 
-    fn select_probes(&self, local_range: PodRange, peers: &[Peer<'_>], mtu: u32) {
+    fn select_probes(&self, local_range: PodCidr, peers: &[Peer<'_>], mtu: u32) {
         let responding = peers
             .iter()
             .filter(|peer| peer.node.announcement().is_some_and(|announced| announced.echo));

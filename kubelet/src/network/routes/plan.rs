@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::Mode;
 use crate::{
-    network::addresses::PodRange,
+    network::addresses::PodCidr,
     node::watcher::{Condition, ConditionStatus},
 };
 
@@ -139,8 +139,8 @@ impl Node {
     }
 
     /// The node's pod CIDRs in the IP families of `addresses`.
-    pub fn ranges(&self, addresses: &[IpAddr]) -> Vec<PodRange> {
-        let ranges = self.spec.pod_cidrs.iter().filter_map(|range| PodRange::parse(range));
+    pub fn ranges(&self, addresses: &[IpAddr]) -> Vec<PodCidr> {
+        let ranges = self.spec.pod_cidrs.iter().filter_map(|range| PodCidr::parse(range));
         ranges
             .filter(|range| addresses.iter().any(|address| range.has_same_family(address)))
             .collect()
@@ -153,7 +153,7 @@ pub struct Peer<'a> {
     /// The mode of the path to this peer.
     pub mode: Mode,
     /// Each pod CIDR with the node's address of the same family. Not empty.
-    pub routes: Vec<(PodRange, IpAddr)>,
+    pub routes: Vec<(PodCidr, IpAddr)>,
 }
 
 /// The mode of the path between two nodes; both compute the same result. Until both have announced
@@ -172,7 +172,7 @@ pub fn peers<'a>(
     nodes: impl Iterator<Item = &'a Node>,
 ) -> Vec<Peer<'a>> {
     let peer = |node: &'a Node| {
-        let route = |range: PodRange| {
+        let route = |range: PodCidr| {
             Some((
                 range,
                 node.addresses("InternalIP").find(|address| range.has_same_family(address))?,

@@ -54,7 +54,7 @@ pub(super) fn sandbox(
     let processes = match (config.host_pid, config.share_processes) {
         (true, _) => PidMode::Node,
         (false, true) => PidMode::Pod,
-        (false, false) => Processes::Container,
+        (false, false) => PidMode::Container,
     };
     let security_context = api::LinuxSandboxSecurityContext {
         namespace_options: Some(namespaces(config, &processes, first_host_id)),
@@ -230,10 +230,10 @@ fn namespaces(
     let mode =
         |is_host: bool| i32::from(if is_host { NamespaceMode::Node } else { NamespaceMode::Pod });
     let (pid, target) = match processes {
-        Processes::Container => (NamespaceMode::Container, ""),
+        PidMode::Container => (NamespaceMode::Container, ""),
         PidMode::Pod => (NamespaceMode::Pod, ""),
         PidMode::Node => (NamespaceMode::Node, ""),
-        Processes::Target(id) => (NamespaceMode::Target, id.as_str()),
+        PidMode::Target(id) => (NamespaceMode::Target, id.as_str()),
     };
     let uids = id_mappings(first_host_id);
     let gids = id_mappings(first_host_id);
@@ -316,7 +316,7 @@ fn limits(resources: &Resources) -> api::LinuxContainerResources {
 /// The resources of a new container.
 fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContainerResources {
     let pages = |size: &u64| api::HugepageLimit {
-        page_size: huge_pages::cgroup_name(*size),
+        page_size: huge_pages::hugetlb_page_size(*size),
         limit: resources.huge_pages.get(size).copied().unwrap_or(0),
     };
     let unified = [
@@ -327,7 +327,7 @@ fn resources(resources: &Resources, cgroups: CgroupFeatures) -> api::LinuxContai
     ];
     api::LinuxContainerResources {
         oom_score_adj: resources.oom_score_adj.unwrap_or(0).into(),
-        hugepage_limits: huge_pages::NODE_POOLS
+        hugepage_limits: huge_pages::HUGE_PAGE_POOLS
             .iter()
             .filter(|(_, bytes)| **bytes > 0)
             .map(|(size, _)| pages(size))

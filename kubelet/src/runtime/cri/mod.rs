@@ -40,7 +40,7 @@ use self::{
 use super::{RuntimeError, RuntimeStatus};
 use crate::{
     cgroups::{CgroupDriver, Hierarchies},
-    network::{addresses::PodRange, load_balancers::LoopbackRange},
+    network::{addresses::PodCidr, load_balancers::LoopbackRange},
 };
 
 /// Deadline of a call: Kubernetes' default `runtimeRequestTimeout`.
@@ -62,7 +62,7 @@ pub struct Options {
     /// own.
     pub data: PathBuf,
     /// The node's pod CIDRs, which are passed on to the runtime.
-    pub pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pub pod_ranges: watch::Receiver<Vec<PodCidr>>,
     /// LoadBalancer addresses in 127.0.0.0/8, which are routed from pods to the node.
     pub load_balancers: Option<LoopbackRange>,
     /// Limit on concurrent image pulls.

@@ -75,7 +75,7 @@ impl Embedded {
             tty: config.tty,
             stdin: config.stdin,
             stdin_once: config.stdin_once,
-            shares_processes: config.pid_mode != Processes::Container,
+            shares_processes: config.pid_mode != PidMode::Container,
             user: None,
         };
         let runtime = self.clone();
@@ -255,12 +255,12 @@ impl Embedded {
 
     fn pid_namespace(&self, sandbox: &str, requested: &PidMode) -> anyhow::Result<PidNamespace> {
         Ok(match requested {
-            Processes::Container => PidNamespace::New,
+            PidMode::Container => PidNamespace::New,
             PidMode::Node => PidNamespace::Node,
             PidMode::Pod => {
                 PidNamespace::Joined(self.shared.options.sandbox_dir(sandbox).join(PID_NAMESPACE))
             }
-            Processes::Target(id) => {
+            PidMode::Target(id) => {
                 let target = self
                     .shared
                     .state

@@ -58,7 +58,7 @@ use crate::{
     cgroups::{CgroupDriver, Hierarchies},
     images::{BeforeCommit, ImageRecord, ImageStore, Puller},
     network::{
-        addresses::{IpAllocator, PodRange},
+        addresses::{IpAllocator, PodCidr},
         cni,
         host_ports::HostPort,
     },
@@ -91,7 +91,7 @@ pub struct Options {
     /// The node's IPs, at most one per family.
     pub node_addresses: Vec<IpAddr>,
     /// The node's pod CIDRs; empty until assigned. A pod gets one address from each.
-    pub pod_ranges: watch::Receiver<Vec<PodRange>>,
+    pub pod_ranges: watch::Receiver<Vec<PodCidr>>,
     /// The MTU of new pods; `None` uses the MTU of the node's interface.
     pub pod_mtu: watch::Receiver<Option<u32>>,
     /// Changes when nftables rules may have been flushed.

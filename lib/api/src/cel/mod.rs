@@ -313,7 +313,7 @@ mod tests {
         assert_rejected(
             &scope,
             "1",
-            Returns::StringOrNull,
+            ResultType::StringOrNull,
             "must evaluate to one of [string null_type] but got int",
         );
         scope.declare("a", Type::Int);
@@ -336,9 +336,9 @@ mod tests {
         assert_rejected(&scope, configuration, ResultType::Any, "compilation failed");
         scope.has_mutation_types = true;
         for (source, result_type) in [
-            (configuration, Returns::ApplyConfiguration),
-            (patch, Returns::JsonPatch),
-            ("[]", Returns::JsonPatch),
+            (configuration, ResultType::ApplyConfiguration),
+            (patch, ResultType::JsonPatch),
+            ("[]", ResultType::JsonPatch),
         ] {
             assert!(
                 scope.check(source, result_type).is_ok(),
@@ -349,13 +349,13 @@ mod tests {
         assert_rejected(
             &scope,
             patch,
-            Returns::ApplyConfiguration,
+            ResultType::ApplyConfiguration,
             "must evaluate to Object but got list(JSONPatch)",
         );
         assert_rejected(
             &scope,
             "'x'",
-            Returns::JsonPatch,
+            ResultType::JsonPatch,
             "must evaluate to list(JSONPatch) but got string",
         );
     }

@@ -174,7 +174,7 @@ impl Estimator {
             let environment = rules::environment(rule, type_, &self.types);
             let cost = |source: &str| {
                 Program::compile(source, &environment)
-                    .map_or(0, |program| program.cost(&environment, Sizes::Uniform(extent)))
+                    .map_or(0, |program| program.cost(&environment, VariableSizes::Uniform(extent)))
             };
             let path = format!("{path}.x-kubernetes-validations[{index}]");
             self.estimates.push(Estimate {

@@ -159,8 +159,10 @@ impl<'a> Estimator<'a> {
     ) -> SizePath<'a> {
         let bounds = match (path, self.sizes) {
             (SizePath::Undeclared, _) => return SizePath::Undeclared,
-            (SizePath::Computed, Sizes::Uniform(bounds)) => return SizePath::Declared(bounds),
-            (SizePath::Computed, Sizes::PerVariable(variables)) => variables,
+            (SizePath::Computed, VariableSizes::Uniform(bounds)) => {
+                return SizePath::Declared(bounds);
+            }
+            (SizePath::Computed, VariableSizes::PerVariable(variables)) => variables,
             (SizePath::Declared(bounds), _) => bounds,
         };
         child(bounds).map_or(SizePath::Undeclared, SizePath::Declared)
@@ -538,11 +540,11 @@ mod tests {
             ("quantity('200M') == quantity('0.2G')", 3),
         ] {
             let program = Program::compile(source, &environment).unwrap();
-            assert_eq!(program.cost(&environment, Sizes::Uniform(&root)), cost, "{source}");
+            assert_eq!(program.cost(&environment, VariableSizes::Uniform(&root)), cost, "{source}");
         }
         // Only the type of a computed value is known, so its size is unbounded.
         let program =
             Program::compile("optional.of('a') != optional.of('b')", &environment).unwrap();
-        assert!(program.cost(&environment, Sizes::Uniform(&root)) > 1 << 60);
+        assert!(program.cost(&environment, VariableSizes::Uniform(&root)) > 1 << 60);
     }
 }

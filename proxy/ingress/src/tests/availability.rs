@@ -77,7 +77,7 @@ async fn replaced_proxy_passes_its_sockets_on_and_completes_its_requests() {
     let running = old.open(GET).await;
     let mut slow = respond(&backend, "").await;
     old.control = UnixStream::connect(old.directory.path().join("control")).await.unwrap();
-    let (_, sockets) = control::receive_greeting(&mut old.control).await.unwrap();
+    let (_, sockets) = control::receive_handshake(&mut old.control).await.unwrap();
     control::request(&mut old.control, None, &[]).await.unwrap();
 
     let mut queued = old.open(GET).await;

@@ -45,7 +45,7 @@ impl Proxy {
         let path = directory.path().join("control");
         let task = tokio::spawn(server::run(UnixListener::bind(&path).unwrap(), "test", limits));
         let mut control = UnixStream::connect(path).await.unwrap();
-        control::receive_greeting(&mut control).await.unwrap();
+        control::receive_handshake(&mut control).await.unwrap();
         Self { control, sockets, task, directory }
     }
 

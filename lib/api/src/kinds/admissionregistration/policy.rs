@@ -56,7 +56,7 @@ pub static VALIDATING_ADMISSION_POLICY: Kind = Kind {
             validations.elements().map(|validation| validation.get("messageExpression"))
         {
             if !message_expression.text().trim().is_empty() {
-                check_expression(&message_expression, &scope, Returns::String, errors);
+                check_expression(&message_expression, &scope, ResultType::String, errors);
             }
         }
     },
@@ -105,9 +105,9 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
                         let expression = at.get("expression");
                         if expression.must_be_set(errors) {
                             let returns = if field == "jsonPatch" {
-                                Returns::JsonPatch
+                                ResultType::JsonPatch
                             } else {
-                                Returns::ApplyConfiguration
+                                ResultType::ApplyConfiguration
                             };
                             check_expression(&expression, &scope, returns, errors);
                         }
@@ -314,7 +314,7 @@ fn check_audit_annotations(annotations: &At<'_>, name: &str, scope: &Scope, erro
                 errors,
             );
         } else {
-            check_expression(&value, scope, Returns::StringOrNull, errors);
+            check_expression(&value, scope, ResultType::StringOrNull, errors);
         }
     }
 }
