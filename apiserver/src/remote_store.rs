@@ -58,7 +58,7 @@ impl Forwarder {
             while let Ok((mut client, _)) = listener.accept().await {
                 let mut member = TcpStream::connect(&store).await.unwrap();
                 connections.spawn(async move {
-                    drop(tokio::io::copy_bidirectional(&mut client, &mut member).await)
+                    drop(tokio::io::copy_bidirectional(&mut client, &mut member).await);
                 });
             }
         }));

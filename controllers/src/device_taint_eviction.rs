@@ -140,7 +140,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     });
     let handler_queue = Arc::clone(&queue);
     context.resource_claims.on_old_and_new(move |claim| {
-        consumers(claim).into_iter().for_each(|pod| handler_queue.add(pod))
+        consumers(claim).into_iter().for_each(|pod| handler_queue.add(pod));
     });
     let handler_context = Arc::clone(context);
     let handler_queue = Arc::clone(&queue);

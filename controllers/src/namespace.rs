@@ -149,7 +149,7 @@ pub fn deletion_conditions(
     for (type_, reason, message) in CONDITIONS {
         match failure_for(type_) {
             Some((reason, message)) => {
-                Condition::set(&mut after, type_, ConditionStatus::True, reason, message, now)
+                Condition::set(&mut after, type_, ConditionStatus::True, reason, message, now);
             }
             None => Condition::set(&mut after, type_, ConditionStatus::False, reason, message, now),
         }
@@ -312,7 +312,7 @@ async fn for_each_object(
 ) -> Result<(), Error> {
     ignore_unsupported(
         pagination::for_each(client, kind, namespace, "", |object: PartialObjectMetadata| {
-            visit(object.metadata)
+            visit(object.metadata);
         })
         .await,
     )

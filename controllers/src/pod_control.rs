@@ -124,7 +124,7 @@ pub fn claim<T: Object>(
             Some(_) if selects(&object) => claim.owned.push(object),
             Some(_) if !owner.is_terminating() => claim.release.push(object),
             None if !owner.is_terminating() && !meta.is_terminating() && selects(&object) => {
-                claim.adopt.push(object)
+                claim.adopt.push(object);
             }
             _ => {}
         }

@@ -170,7 +170,7 @@ async fn remove(context: &Context, pod: &Pod, reason: Reason) -> Result<(), Erro
             .await?;
         }
         Reason::OutOfService | Reason::UnscheduledTerminating | Reason::Terminated => {
-            disruption_target::fail(context, pod, None).await?
+            disruption_target::fail(context, pod, None).await?;
         }
     }
     let options =

@@ -149,7 +149,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.resource_claims, &queue);
     let handler_queue = Arc::clone(&queue);
     context.pods.on_old_and_new(move |pod| {
-        pod.resource_claim_keys().for_each(|claim| handler_queue.add(claim))
+        pod.resource_claim_keys().for_each(|claim| handler_queue.add(claim));
     });
     run::controller(context, &queue, "resource_claim", cancel, reconcile)
 }

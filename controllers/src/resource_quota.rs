@@ -93,7 +93,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let handler_queue = Arc::clone(&queue);
     context.quotas.on_change(move |change| match &change.new {
         Some(quota) if quota.spec.hard != quota.status.hard => {
-            handler_queue.add(change.key.clone())
+            handler_queue.add(change.key.clone());
         }
         Some(_) => handler_queue.add_after(change.key.clone(), RECOUNT_DELAY),
         None => {}

@@ -191,7 +191,7 @@ where
     let context = Arc::clone(context);
     let queue = Arc::clone(queue);
     Box::pin(async move {
-        run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await
+        run(queue, name, cancel, move |key| reconcile(Arc::clone(&context), key)).await;
     })
 }
 

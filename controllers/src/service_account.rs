@@ -50,7 +50,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let service_account_queue = Arc::clone(&queue);
     let config_map_queue = Arc::clone(&queue);
     context.service_accounts.on_old_and_new(move |service_account| {
-        service_account_queue.add(ObjectKey::new("", service_account.metadata.namespace.clone()))
+        service_account_queue.add(ObjectKey::new("", service_account.metadata.namespace.clone()));
     });
     let republish = enqueue_on_new_ca(
         Arc::clone(context),
@@ -59,7 +59,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     );
     tokio::spawn(cancel.clone().run_until_cancelled_owned(republish));
     context.config_maps.on_old_and_new(move |config_map| {
-        config_map_queue.add(ObjectKey::new("", config_map.metadata.namespace.clone()))
+        config_map_queue.add(ObjectKey::new("", config_map.metadata.namespace.clone()));
     });
     run::controller(context, &queue, "serviceaccount", cancel, reconcile)
 }

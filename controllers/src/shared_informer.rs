@@ -72,7 +72,7 @@ impl<T: Object + DeserializeOwned> SharedInformer<T> {
     /// Calls `listener` with the old and the new version of each changed object.
     pub fn on_old_and_new(&self, listener: impl Fn(&T) + Send + Sync + 'static) {
         self.on_change(move |change| {
-            change.old.iter().chain(&change.new).for_each(|object| listener(object))
+            change.old.iter().chain(&change.new).for_each(|object| listener(object));
         });
     }
 }

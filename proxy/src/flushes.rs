@@ -53,7 +53,7 @@ async fn notify_on_flush(socket: UdpSocket, sender: &watch::Sender<()>) -> io::R
             match socket.try_recv(&mut buffer) {
                 Ok(length) => {
                     is_flushed |=
-                        messages(&buffer[..length]).any(|message| is_flush(message) == Some(true))
+                        messages(&buffer[..length]).any(|message| is_flush(message) == Some(true));
                 }
                 // The socket buffer overflowed and events were lost, so assume a flush.
                 Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => is_flushed = true,

@@ -98,7 +98,7 @@ pub async fn wait_for_change(
                 Ok(true) => {}
                 Ok(false) => missing_tables.push(table.clone()),
                 Err(error) => {
-                    tracing::debug!(%error, "cannot check whether the nftables tables exist")
+                    tracing::debug!(%error, "cannot check whether the nftables tables exist");
                 }
             }
         }

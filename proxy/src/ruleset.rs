@@ -449,7 +449,7 @@ mod tests {
                         .or_default()
                         .push(tokens[3..].join(" ")),
                     ["flush", "chain"] => {
-                        self.chains.entry(tokens[2].to_owned()).or_default().clear()
+                        self.chains.entry(tokens[2].to_owned()).or_default().clear();
                     }
                     ["delete", "chain"] => {
                         assert!(!self.is_referenced(tokens[2]), "{line}: in use");

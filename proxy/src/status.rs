@@ -204,7 +204,7 @@ async fn bind_and_serve(
     match TcpListener::bind(address).await {
         Ok(listener) => drop(tokio::spawn(http::serve(listener, handler, cancel.clone()))),
         Err(error) => {
-            tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint")
+            tracing::warn!(%address, %error, "cannot serve the proxy's health or metrics endpoint");
         }
     }
 }

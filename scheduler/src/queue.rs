@@ -98,7 +98,7 @@ impl Queue {
                 ));
             }
             State::Backoff => {
-                self.backoff.push(Reverse((entry.backoff_until, sequence, uid.to_owned())))
+                self.backoff.push(Reverse((entry.backoff_until, sequence, uid.to_owned())));
             }
             State::Unschedulable | State::Gated | State::InFlight => {}
         }
@@ -149,7 +149,7 @@ impl Queue {
             State::Gated => self.requeue(&uid, now, "UnscheduledPodUpdate"),
             State::Unschedulable if changed => self.requeue(&uid, now, "UnscheduledPodUpdate"),
             State::Active if previous.spec.priority != pod.spec.priority => {
-                self.move_to(&uid, State::Active, now)
+                self.move_to(&uid, State::Active, now);
             }
             State::Active | State::Backoff | State::Unschedulable => {}
         }

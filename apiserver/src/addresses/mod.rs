@@ -386,7 +386,7 @@ mod tests {
             match (result, expected) {
                 (Ok(_), Ok(address)) => assert_eq!(service["spec"]["clusterIP"], address),
                 (Err(AllocationError::Internal(message)), Err(suffix)) => {
-                    assert!(message.ends_with(suffix), "{message}")
+                    assert!(message.ends_with(suffix), "{message}");
                 }
                 other => panic!("{other:?}"),
             }

@@ -104,7 +104,7 @@ impl Configuration {
             };
             match plugin.name.as_str() {
                 "PodSecurity" => {
-                    configuration.pod_security = pod_security::Configuration::parse(section)?
+                    configuration.pod_security = pod_security::Configuration::parse(section)?;
                 }
                 _ if section.is_null() => {}
                 "EventRateLimit" => {
@@ -112,22 +112,22 @@ impl Configuration {
                     configuration.event_rate_limits.validate()?;
                 }
                 "PodNodeSelector" => {
-                    configuration.node_selectors = parse_section(&plugin.name, section)?
+                    configuration.node_selectors = parse_section(&plugin.name, section)?;
                 }
                 "PodTolerationRestriction" => {
-                    configuration.tolerations = parse_section(&plugin.name, section)?
+                    configuration.tolerations = parse_section(&plugin.name, section)?;
                 }
                 "ResourceQuota" => {
                     configuration.limited_resources =
-                        parse_limited_resources(&plugin.name, section)?
+                        parse_limited_resources(&plugin.name, section)?;
                 }
                 "MutatingAdmissionWebhook" => {
                     configuration.mutating_webhooks =
-                        load_webhook_credentials(&plugin.name, section, read.clone())?
+                        load_webhook_credentials(&plugin.name, section, read.clone())?;
                 }
                 "ValidatingAdmissionWebhook" => {
                     configuration.validating_webhooks =
-                        load_webhook_credentials(&plugin.name, section, read.clone())?
+                        load_webhook_credentials(&plugin.name, section, read.clone())?;
                 }
                 _ => return Err(ConfigurationError::Plugin(plugin.name)),
             }

@@ -117,13 +117,13 @@ fn plan(
         };
         match desired_services.get(name) {
             None if is_managed => {
-                actions.push(Action::Delete(name.clone(), meta::uid(object).to_owned()))
+                actions.push(Action::Delete(name.clone(), meta::uid(object).to_owned()));
             }
             Some((_, desired)) if is_managed && desired["spec"] != object["spec"] => {
                 actions.push(Action::UpdateSpec(name.clone(), desired["spec"].clone()));
             }
             _ if is_local && !is_marked_available => {
-                actions.push(Action::MarkAvailable(name.clone()))
+                actions.push(Action::MarkAvailable(name.clone()));
             }
             _ => {}
         }

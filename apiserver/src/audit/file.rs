@@ -112,7 +112,7 @@ impl LogFile {
     /// Opens the file for appending.
     pub async fn open(settings: FileSettings) -> Result<Self> {
         let (file, bytes) = open(&settings).await?;
-        Ok(Self { settings: settings, file, bytes })
+        Ok(Self { settings, file, bytes })
     }
 
     /// Writes a line, rotating first if necessary. Output is buffered until [`LogFile::flush`].

@@ -58,7 +58,7 @@ async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
         match settings.server.post(list, REQUEST_TIMEOUT).await {
             Ok(_) => return Ok(()),
             Err(error) => {
-                tracing::debug!(error = format!("{error:#}"), "cannot send audit events; retrying")
+                tracing::debug!(error = format!("{error:#}"), "cannot send audit events; retrying");
             }
         }
         tokio::time::sleep(backoff.mul_f64(rand::random_range(1.0..1.2))).await;

@@ -83,7 +83,7 @@ async fn run(storage: &Storage, keys: &Keys) {
                     name,
                     %status,
                     "cannot populate the token Secret",
-                )
+                );
             });
             if result.is_err() {
                 pending.insert(key_of(resource, namespace, name));

@@ -329,7 +329,7 @@ impl Validator {
                         &field,
                         &connection.kube_config_file,
                         format!("error loading file: {error}"),
-                    )
+                    );
                 })
                 .ok();
         }

@@ -81,10 +81,10 @@ fn advance(
                     Change::Put(new, Some(old))
                         if Graph::is_unchanged(&new.encoded, &old.encoded) => {}
                     Change::Put(object, _) => {
-                        apply_object(Target::Live(authorizer), cache, object, true)
+                        apply_object(Target::Live(authorizer), cache, object, true);
                     }
                     Change::Delete(object) => {
-                        apply_object(Target::Live(authorizer), cache, object, false)
+                        apply_object(Target::Live(authorizer), cache, object, false);
                     }
                 }
             }
@@ -100,7 +100,7 @@ fn rebuild(watched: &[Arc<ResourceCache>], authorizer: &Authorizer) -> Vec<Windo
     for cache in watched {
         let (objects, cursor) = cache.snapshot_and_cursor();
         objects.values().for_each(|object| {
-            apply_object(Target::Rebuilding(&mut roles, &mut graph), cache, object, true)
+            apply_object(Target::Rebuilding(&mut roles, &mut graph), cache, object, true);
         });
         cursors.push(cursor);
     }
@@ -124,7 +124,7 @@ fn apply_object(target: Target<'_>, cache: &ResourceCache, object: &CachedObject
         let value = (exists && !has_no_node).then(|| object.encoded.parts(Graph::PARTS));
         match target {
             Target::Live(authorizer) => {
-                authorizer.graph.write().set(key.plural, namespace, name, value.as_ref())
+                authorizer.graph.write().set(key.plural, namespace, name, value.as_ref());
             }
             Target::Rebuilding(_, graph) => graph.set(key.plural, namespace, name, value.as_ref()),
         }

@@ -97,10 +97,12 @@ async fn ensure_all(
     objects: Vec<(ResourceKey, Value)>,
     cancel: &CancellationToken,
 ) {
-    let writes = futures::stream::iter(objects)
-        .for_each_concurrent(CONCURRENT_WRITES_MAX, |(key, object)| async move {
-            ensure_until_done(handle, &key, &object, cancel).await
-        });
+    let writes = futures::stream::iter(objects).for_each_concurrent(
+        CONCURRENT_WRITES_MAX,
+        |(key, object)| async move {
+            ensure_until_done(handle, &key, &object, cancel).await;
+        },
+    );
     writes.await;
 }
 

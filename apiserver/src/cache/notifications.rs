@@ -25,10 +25,9 @@ impl Subscribers {
         revision: watch::Receiver<i64>,
     ) -> ChangeReceiver {
         let (sender, notifications) = watch::channel(());
-        self.0.lock().push(Subscriber {
-            caches: caches.map(|cache| (cache, None)).collect(),
-            sender: sender,
-        });
+        self.0
+            .lock()
+            .push(Subscriber { caches: caches.map(|cache| (cache, None)).collect(), sender });
         ChangeReceiver { notifications, revision }
     }
 

@@ -117,7 +117,7 @@ mod tests {
             start: format!("a/b/{start}"),
         };
         (0..100).for_each(|start| {
-            pages.retain(7, &Snapshot::default(), Some((remainder("a/", start), 100 - start)), now)
+            pages.retain(7, &Snapshot::default(), Some((remainder("a/", start), 100 - start)), now);
         });
         assert_eq!(
             [99, 98, 0].map(|start| pages.remaining_count(7, &remainder("a/", start))),

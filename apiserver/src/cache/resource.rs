@@ -215,8 +215,8 @@ impl ResourceCache {
             prefix,
             watch_cancellation: cancellation,
             state,
-            watchers: watchers,
-            retained_snapshots: retained_snapshots,
+            watchers,
+            retained_snapshots,
             decoded: DecodedObjects::default(),
         }
     }

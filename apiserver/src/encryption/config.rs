@@ -286,7 +286,7 @@ fn check_key(path: &str, key: &Key, algorithm: Algorithm) -> Vec<FieldError> {
     let redacted = json!("REDACTED");
     match decode_base64(&key.secret) {
         None => {
-            errors.push(FieldError::invalid(secret, &redacted, "secrets must be base64 encoded"))
+            errors.push(FieldError::invalid(secret, &redacted, "secrets must be base64 encoded"));
         }
         Some(bytes) if !algorithm.key_lengths().contains(&bytes.len()) => {
             let lengths = algorithm

@@ -66,7 +66,7 @@ pub fn check_kms(path: &str, kms: &Kms, earlier_names: &[&str]) -> Vec<FieldErro
     }
     match Url::parse(&kms.endpoint) {
         _ if kms.endpoint.is_empty() => {
-            invalid("endpoint", "", "endpoint is a mandatory field for a kms".to_owned())
+            invalid("endpoint", "", "endpoint is a mandatory field for a kms".to_owned());
         }
         Ok(url) if url.scheme() == "unix" => {}
         Err(error) if error != url::ParseError::RelativeUrlWithoutBase => {

@@ -125,7 +125,7 @@ pub(crate) fn trailers(status: &Status) -> HeaderMap {
         match &mut status.details {
             _ if summary.is_none() => summary = Some(truncate_text(&status.message, SUMMARY_BYTES)),
             Some(details) if !details.causes.is_empty() => {
-                details.causes.truncate(details.causes.len() * 3 / 4)
+                details.causes.truncate(details.causes.len() * 3 / 4);
             }
             _ if status.message.len() > 2 * SUMMARY_BYTES => {
                 status.message = truncate_text(&status.message, status.message.len() / 2);

@@ -169,7 +169,7 @@ impl Target {
                 return Err(Status::failure(404, "NotFound", message));
             }
             Some(ServedResource { namespaced: false, .. }) if is_lookup => {
-                self.resource.namespace.clear()
+                self.resource.namespace.clear();
             }
             Some(ServedResource { namespaced: false, .. }) => {}
             Some(ServedResource { plural, .. })
@@ -180,7 +180,7 @@ impl Target {
                 )));
             }
             _ if self.resource.namespace.is_empty() => {
-                self.resource.namespace = std::mem::take(&mut self.object_namespace)
+                self.resource.namespace = std::mem::take(&mut self.object_namespace);
             }
             _ => {}
         }

@@ -211,7 +211,7 @@ pub async fn apply(
         match write::create_object(server, call, resource, object, FieldManagement::Apply).await {
             // The object was created concurrently; retry as an update.
             Err(status) if status.reason == "AlreadyExists" && attempt < CREATE_ATTEMPTS => {
-                attempt += 1
+                attempt += 1;
             }
             created => return created,
         }

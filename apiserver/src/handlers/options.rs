@@ -33,7 +33,7 @@ pub fn parse(call: &Call, kind: &str, is_apply: bool) -> Result<WriteOptions, St
     let field_manager = info.parameter("fieldManager");
     match (is_apply, field_manager.is_empty(), info.query.contains_key("force")) {
         (true, true, _) => {
-            errors.push(FieldError::required("fieldManager", "is required for apply patch"))
+            errors.push(FieldError::required("fieldManager", "is required for apply patch"));
         }
         (false, _, true) if kind == "PatchOptions" => {
             errors.push(FieldError::forbidden("force", "may not be specified for non-apply patch"));

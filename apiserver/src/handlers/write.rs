@@ -249,7 +249,7 @@ async fn store_new(
             // A cluster IP or node port is already allocated. Retry without rerunning admission,
             // which would charge quota twice.
             Some(WriteResult::AllocationConflict(errors)) => {
-                (object, key_claims) = Box::pin(hooks.retry_create(errors)).await?
+                (object, key_claims) = Box::pin(hooks.retry_create(errors)).await?;
             }
         }
     }
@@ -489,7 +489,7 @@ pub async fn update_with(
         match committed? {
             None => {}
             Some(WriteResult::AllocationConflict(errors)) => {
-                hooks.retry_update(request.name, errors).await?
+                hooks.retry_update(request.name, errors).await?;
             }
             Some(WriteResult::Stored(encoded)) => {
                 break (encoded, response_object, WriteOutcome::Updated);

@@ -41,11 +41,11 @@ pub fn evaluate_annotations(
             Ok(Ok(value)) => entries.extend(value.map(|value| (text("key").to_owned(), value))),
             Err(_) if ignores_failures => {}
             Ok(Err(error)) | Err(error) => {
-                return AnnotationResults { entries: entries, error: Some(error) };
+                return AnnotationResults { entries, error: Some(error) };
             }
         }
     }
-    AnnotationResults { entries: entries, error: None }
+    AnnotationResults { entries, error: None }
 }
 
 impl Annotations {

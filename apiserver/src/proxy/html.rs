@@ -104,7 +104,7 @@ fn rewrite_tag(text: &[u8], rewrite: &impl Fn(&str) -> String, out: &mut Vec<u8>
         out.extend(quote);
         match std::str::from_utf8(value) {
             Ok(link) if link_attributes.contains(&attribute.as_str()) => {
-                out.extend_from_slice(rewrite(link).as_bytes())
+                out.extend_from_slice(rewrite(link).as_bytes());
             }
             _ => out.extend_from_slice(value),
         }

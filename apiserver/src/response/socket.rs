@@ -45,7 +45,7 @@ mod tests {
         loop {
             match socket.next().await {
                 Some(Ok(message)) if message.is_text() || message.is_binary() => {
-                    lengths.push(message.len())
+                    lengths.push(message.len());
                 }
                 Some(Ok(_)) => {}
                 end => return (lengths, end.and_then(Result::err)),

@@ -191,7 +191,7 @@ mod tests {
             Box::pin(identity.changed(peer))
         });
         revocations.send_modify(|revocations| {
-            revocations.insert(Revocation::new("carol", None, Timestamp::now()))
+            revocations.insert(Revocation::new("carol", None, Timestamp::now()));
         });
         assert!(carol.as_mut().now_or_never().is_some());
         let rejected = connect("carol", UnixTime::now()).verify();

@@ -373,7 +373,7 @@ impl ApiServer {
                     entry.annotate(
                         token_request::ISSUED_CREDENTIAL_ANNOTATION,
                         credential_id.as_str(),
-                    )
+                    );
                 });
                 let accepted = negotiate::accept_without_tables(&call.headers)?;
                 encode::value_response(http::StatusCode::CREATED, &response, &accepted)

@@ -159,7 +159,7 @@ impl Storage {
                 match self.kv.read_index().await {
                     Ok(read_index) => break read_index,
                     Err(_) => {
-                        tokio::time::sleep(RETRY_DELAY.mul_f64(rand::random_range(0.5..1.5))).await
+                        tokio::time::sleep(RETRY_DELAY.mul_f64(rand::random_range(0.5..1.5))).await;
                     }
                 }
             };

@@ -98,11 +98,11 @@ impl KeyPrefix {
         for operation in transaction.success.iter_mut().chain(&mut transaction.failure) {
             match &mut operation.request {
                 Some(Request::RequestRange(range)) => {
-                    self.to_store_keys([&mut range.key, &mut range.range_end])
+                    self.to_store_keys([&mut range.key, &mut range.range_end]);
                 }
                 Some(Request::RequestPut(put)) => self.to_store_keys([&mut put.key]),
                 Some(Request::RequestDeleteRange(range)) => {
-                    self.to_store_keys([&mut range.key, &mut range.range_end])
+                    self.to_store_keys([&mut range.key, &mut range.range_end]);
                 }
                 Some(Request::RequestTxn(inner)) => self.translate_request(inner),
                 None => {}
@@ -116,7 +116,7 @@ impl KeyPrefix {
                 Some(Response::ResponseRange(range)) => self.restore_key_values(&mut range.kvs),
                 Some(Response::ResponsePut(put)) => self.restore_key_values(&mut put.prev_kv),
                 Some(Response::ResponseDeleteRange(range)) => {
-                    self.restore_key_values(&mut range.prev_kvs)
+                    self.restore_key_values(&mut range.prev_kvs);
                 }
                 Some(Response::ResponseTxn(inner)) => self.translate_response(inner),
                 None => {}

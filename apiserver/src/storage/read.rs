@@ -355,7 +355,7 @@ impl Storage {
             }
             match response.kvs.last() {
                 Some(last_entry) if response.more => {
-                    start_key = format!("{}\0", String::from_utf8_lossy(&last_entry.key))
+                    start_key = format!("{}\0", String::from_utf8_lossy(&last_entry.key));
                 }
                 _ => return Ok(page),
             }

@@ -419,7 +419,7 @@ impl Transaction<'_> {
         match self.attempt - 1 {
             0 => {
                 self.rebase(self.storage.current(self.resource, &self.key, &key_value).await?)
-                    .await?
+                    .await?;
             }
             retries => {
                 tokio::time::sleep(

@@ -230,10 +230,10 @@ impl HostValue for Check {
             (Step::Resource, "name", [value]) => (*value).clone_into(&mut next.name),
             // An invalid selector is treated as absent.
             (Step::Resource, "fieldSelector", [value]) => {
-                next.fields = FieldSelector::parse(value).unwrap_or_default()
+                next.fields = FieldSelector::parse(value).unwrap_or_default();
             }
             (Step::Resource, "labelSelector", [value]) => {
-                next.labels = LabelSelector::parse(value).unwrap_or_default()
+                next.labels = LabelSelector::parse(value).unwrap_or_default();
             }
             (Step::Path | Step::Resource, "check", [verb]) => return self.decide(verb),
             _ => return Err(EvalError::no_such_overload()),

@@ -113,14 +113,14 @@ mod tests {
     fn each_divergence_is_detected() {
         assert_eq!(differences(&healthy()), [""; 0]);
         check("node n is not ready", |state| {
-            state.nodes["items"][0]["status"]["conditions"][0]["status"] = json!("Unknown")
+            state.nodes["items"][0]["status"]["conditions"][0]["status"] = json!("Unknown");
         });
         check("deployment d has availableReplicas 0, not 1", |state| {
             state.deployments["items"][0]["status"]["availableReplicas"] = json!(0);
         });
         check("job j is not complete", |state| state.jobs["items"][0]["status"] = json!({}));
         check("endpoints are {}, ready pods {\"10.244.0.2\"}", |state| {
-            state.slices = json!({"items": []})
+            state.slices = json!({"items": []});
         });
         let mut terminating = healthy();
         terminating.pods["items"][0]["metadata"]["deletionTimestamp"] =

@@ -81,7 +81,7 @@ impl Client {
         match &response {
             Ok(response) => self.records.history.record_response(operation_id, response.clone()),
             Err(status) if status.message() == NO_LEADER => {
-                self.records.history.record_rejection(operation_id)
+                self.records.history.record_rejection(operation_id);
             }
             Err(status) => self.records.history.record_indeterminate(operation_id, status),
         }

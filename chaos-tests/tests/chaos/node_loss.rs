@@ -122,7 +122,7 @@ pub fn lost_node_pods_are_replaced_and_cleaned_up_on_rejoin(cluster: &Cluster) -
         println!(
             "{description} {:.1} s after the node was cut off",
             started_at.elapsed().as_secs_f64()
-        )
+        );
     };
     let node = eventually(WAIT_TIMEOUT, "the node is not ready", || {
         let node = kubectl.get(&["node", lost])?;

@@ -102,7 +102,7 @@ pub fn invalid_requests_get_kubernetes_error_messages(fixture: &Fixture) -> Resu
         match kubectl.run_with(&["apply", "-f", "-"], &manifest) {
             Ok(output) => bail!("accepted: {output}"),
             Err(error) => {
-                ensure!(error.to_string().contains(expected), "lacks {expected:?}: {error}")
+                ensure!(error.to_string().contains(expected), "lacks {expected:?}: {error}");
             }
         }
     }

@@ -28,7 +28,7 @@ fn annotated(kind: &str, name: &str, delay: Option<&str>) -> Value {
     match kind {
         "Recreate" => manifest["spec"]["strategy"] = json!({ "type": kind }),
         "Job" => {
-            manifest = object("batch/v1", kind, name, json!({ "spec": { "template": template } }))
+            manifest = object("batch/v1", kind, name, json!({ "spec": { "template": template } }));
         }
         "Pod" => manifest = object("v1", kind, name, template),
         _ => {}

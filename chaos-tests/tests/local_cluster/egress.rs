@@ -277,7 +277,7 @@ fn serve(
     let listener = TcpListener::bind(address)?;
     let socket = UdpSocket::bind(address)?;
     thread::spawn(move || {
-        listener.incoming().flatten().for_each(|mut stream| drop(on_connection(&mut stream)))
+        listener.incoming().flatten().for_each(|mut stream| drop(on_connection(&mut stream)));
     });
     thread::spawn(move || {
         let mut datagram = [0; 8192];

@@ -65,7 +65,7 @@ impl Connection {
             match kind {
                 // The value follows the number of columns and its own length.
                 b'D' => {
-                    rows.push(String::from_utf8(body.get(6..).context("a short row")?.to_vec())?)
+                    rows.push(String::from_utf8(body.get(6..).context("a short row")?.to_vec())?);
                 }
                 b'E' => bail!("PostgreSQL: {}", String::from_utf8_lossy(&body).replace('\0', " ")),
                 b'Z' => return Ok(rows),

@@ -48,7 +48,7 @@ pub fn rewrite_booleans(program: &Command, arguments: Vec<OsString>) -> Vec<OsSt
         {
             Some((flag, "true" | "True" | "TRUE" | "t" | "T" | "1")) => rewritten.push(flag.into()),
             Some((flag, "false" | "False" | "FALSE" | "f" | "F" | "0")) => {
-                rewritten.retain(|earlier| earlier != flag)
+                rewritten.retain(|earlier| earlier != flag);
             }
             _ => rewritten.push(argument),
         }

@@ -44,7 +44,7 @@ pub struct Arguments {
     #[arg(
         long,
         value_name = "URL",
-        value_parser = |text: &str| check_address(text).map_err(|error| format!("{error:#}"))
+        value_parser = |text: &str| parse_probe_url(text).map_err(|error| format!("{error:#}"))
     )]
     probe: Vec<Uri>,
     /// Name of the cluster

@@ -311,7 +311,7 @@ mod tests {
         let cancel = CancellationToken::new();
         let (sender, mut changes) = tokio::sync::mpsc::channel(8);
         let on_change = move |change: &crate::reflector::Change<Number>| {
-            drop(sender.try_send(change.key.name.clone()))
+            drop(sender.try_send(change.key.name.clone()));
         };
         let numbers =
             Reflector::start(client, PODS, ReflectorOptions::default(), on_change, cancel.clone());

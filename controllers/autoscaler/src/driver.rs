@@ -128,7 +128,7 @@ async fn back_off(error: &anyhow::Error) {
 fn fingerprint(nodes: &[Arc<Node>]) -> u64 {
     let mut hasher = DefaultHasher::new();
     nodes.iter().for_each(|node| {
-        (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher)
+        (&node.metadata.uid, &node.spec.provider_id, &node.metadata.labels).hash(&mut hasher);
     });
     hasher.finish()
 }

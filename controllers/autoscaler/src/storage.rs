@@ -98,7 +98,7 @@ impl StoredState {
                     Self { state: state.clone(), version: Some(written.metadata.resource_version) }
             }
             Err(error) if error.is_conflict() || error.is_already_exists() => {
-                *self = Self::load(client).await?
+                *self = Self::load(client).await?;
             }
             Err(error) => {
                 if error.is_not_found() {

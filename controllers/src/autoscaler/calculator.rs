@@ -108,9 +108,9 @@ fn group_pods<'a>(
             groups.unready.push(name);
         } else if let Some(sample) = samples.get(name) {
             if resource == "cpu" && is_unready(pod, sample, now) {
-                groups.unready.push(name)
+                groups.unready.push(name);
             } else {
-                groups.ready += 1
+                groups.ready += 1;
             }
         } else {
             groups.missing.push(name);

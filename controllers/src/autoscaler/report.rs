@@ -61,7 +61,7 @@ impl Reporter<'_> {
         self.set_condition("AbleToScale", true, reason, message.to_owned());
         match decision.limited {
             Some(Explanation { reason, message }) => {
-                self.set_condition("ScalingLimited", true, reason, message.to_owned())
+                self.set_condition("ScalingLimited", true, reason, message.to_owned());
             }
             None => self.set_condition(
                 "ScalingLimited",

@@ -237,7 +237,7 @@ mod tests {
         let mut parameters = CertificateParams::new(Vec::new()).unwrap();
         parameters.distinguished_name = DistinguishedName::new();
         subject.iter().for_each(|(kind, value)| {
-            parameters.distinguished_name.push(kind.clone(), value.clone())
+            parameters.distinguished_name.push(kind.clone(), value.clone());
         });
         parameters.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
     }

@@ -149,8 +149,10 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             != change.new.as_deref().map(scheduling_inputs)
         {
             handler_context.daemon_sets.list().iter().for_each(|set| {
-                handler_queue
-                    .add_after(set.metadata.key(), run::batch_period(handler_context.nodes.count()))
+                handler_queue.add_after(
+                    set.metadata.key(),
+                    run::batch_period(handler_context.nodes.count()),
+                );
             });
         }
     });

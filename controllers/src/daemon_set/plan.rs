@@ -119,7 +119,7 @@ pub fn manage(
             }
             match backoff(node).filter(|_| pod.status.phase == PodPhase::Failed) {
                 Some(delay) => {
-                    plan.requeue_after = crate::run::min_delay(plan.requeue_after, Some(delay))
+                    plan.requeue_after = crate::run::min_delay(plan.requeue_after, Some(delay));
                 }
                 None => {
                     plan.terminal.push(Arc::clone(pod));
@@ -207,7 +207,7 @@ fn update_without_surge(observed: &Observed<'_>, max_unavailable: i64, now: Time
         match observed.new_and_old_pod(pods).map(|pods| (pods.new, pods.old)) {
             Some((Some(new), None)) => unavailable += i64::from(!observed.is_available(new, now)),
             Some((None, Some(old))) if observed.is_available(old, now) => {
-                candidates.push(Arc::clone(old))
+                candidates.push(Arc::clone(old));
             }
             Some((None, Some(old))) => {
                 to_delete.push(Arc::clone(old));
@@ -245,7 +245,7 @@ fn update_with_surge(observed: &Observed<'_>, max_surge: i64, now: Timestamp) ->
                 (true, true) => candidates.push(node.clone()),
             },
             (Some(new), Some(old)) if observed.is_available(new, now) => {
-                plan.delete.push(Arc::clone(old))
+                plan.delete.push(Arc::clone(old));
             }
             (Some(_), Some(_)) => surging += 1,
         }

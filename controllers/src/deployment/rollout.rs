@@ -359,7 +359,7 @@ impl Rollout<'_> {
                     EventType::Warning,
                     "InvalidAnnotation",
                     error,
-                )
+                );
             });
         }
         let Some(settings) = settings else { return Ok(()) };

@@ -98,9 +98,9 @@ pub fn plan(existing: &[Arc<EndpointSlice>], groups: Vec<EndpointGroup>) -> Plan
                     .iter()
                     .any(|(kept_slice, _)| kept_slice.address_type == slice.address_type);
             if kept.is_empty() && !is_placeholder {
-                plan.delete.push(slice)
+                plan.delete.push(slice);
             } else {
-                plan.keep.push((slice, kept))
+                plan.keep.push((slice, kept));
             }
         }
         if unplaced.is_empty()

@@ -96,9 +96,9 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
         loop {
             let next_round = Instant::now() + PROBE_INTERVAL;
             if controller.run_round().await {
-                tokio::time::sleep_until(next_round).await
+                tokio::time::sleep_until(next_round).await;
             } else {
-                changed.notified().await
+                changed.notified().await;
             }
         }
     };
@@ -215,7 +215,7 @@ impl Failover {
             for ((_, pod), result) in pods.iter().zip(futures::future::join_all(deletions).await) {
                 match result {
                     Ok(is_deleted) => {
-                        self.blocked_pods.extend((!is_deleted).then(|| pod.metadata.uid.clone()))
+                        self.blocked_pods.extend((!is_deleted).then(|| pod.metadata.uid.clone()));
                     }
                     Err(error) if error.is_conflict() || error.is_not_found() => {}
                     Err(error) => warn(

@@ -228,9 +228,9 @@ impl Collector {
                         // Keep watching a kind whose discovery failed: its objects still exist
                         // while the aggregated API server is unavailable.
                         if dynamic.has_failed_for(&key) {
-                            current.push(key)
+                            current.push(key);
                         } else {
-                            self.stop_monitor(key)
+                            self.stop_monitor(key);
                         }
                     }
                     previous = current;

@@ -107,7 +107,7 @@ impl Annotations {
                 self.https_required_by = Some(key.to_owned());
             }
             Requirement::BackendProtocol(protocol) => {
-                self.protocol = self.protocol.or(Some(protocol))
+                self.protocol = self.protocol.or(Some(protocol));
             }
             Requirement::Allowlist => {
                 if let Err(expected) = self.set_allowlist(value) {
@@ -161,7 +161,7 @@ impl Annotations {
             "rewrite-target" if value.is_empty() => {}
             "rewrite-target" => {
                 self.rewrite_target =
-                    Some(parse_rewrite_target(value).ok_or(InvalidValue::RewriteTarget)?)
+                    Some(parse_rewrite_target(value).ok_or(InvalidValue::RewriteTarget)?);
             }
             "proxy-connect-timeout" => self.forward.connect_timeout_ms = Some(timeout()?),
             "proxy-read-timeout" => self.forward.read_timeout_ms = Some(timeout()?),

@@ -97,7 +97,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     let index = Arc::new(Index::new(run::queue("ingress")));
     let [services, namespaces, nodes] = [&index; 3].map(Arc::clone);
     context.services.on_change(move |change| {
-        services.replace_service(&change.key, change.old.as_deref(), change.new.as_deref())
+        services.replace_service(&change.key, change.old.as_deref(), change.new.as_deref());
     });
     context
         .namespaces
@@ -116,7 +116,7 @@ async fn run_controller(context: Arc<Context>, watches: Watches) {
     let Watches { client, index, cancel } = &watches;
     let [shard_index, secret_index] = [index; 2].map(Arc::clone);
     let on_shard = move |change: &Change<PublishedShard>| {
-        shard_index.replace_shard(change.old.as_deref(), change.new.as_deref())
+        shard_index.replace_shard(change.old.as_deref(), change.new.as_deref());
     };
     let on_secret = move |change: &Change<Secret>| {
         if let (Some(old), Some(new)) = (&change.old, &change.new) {

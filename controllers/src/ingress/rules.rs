@@ -69,7 +69,7 @@ impl Rules {
                     compiled.unsupported = Some(Problem::new(
                         "UnsupportedValue",
                         format!("Dropped Rule {index}: {error:#}"),
-                    ))
+                    ));
                 }
                 None => compiled.has_valid_rule = true,
             }
@@ -128,10 +128,10 @@ fn route_template(rule: &Rule, backends: Vec<Backend>) -> Result<Route> {
         let path = rewrite(&filter.url.path)?;
         match &filter.r#type {
             FilterType::RequestHeaderModifier => {
-                route.request_headers = header_changes(&filter.headers)?
+                route.request_headers = header_changes(&filter.headers)?;
             }
             FilterType::ResponseHeaderModifier => {
-                route.response_headers = header_changes(&filter.headers)?
+                route.response_headers = header_changes(&filter.headers)?;
             }
             FilterType::URLRewrite => {
                 forward.host = host;

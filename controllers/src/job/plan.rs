@@ -498,7 +498,7 @@ fn track_finished_pods(
             match valid.filter(|_| job.spec.is_indexed()) {
                 Some(index) => succeeded_indexes.insert(index),
                 None if !job.spec.is_indexed() && !uncounted.succeeded.contains(uid) => {
-                    uncounted.succeeded.push(uid.clone())
+                    uncounted.succeeded.push(uid.clone());
                 }
                 None => {}
             }

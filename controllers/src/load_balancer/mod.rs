@@ -290,7 +290,7 @@ impl<'a> PortAllocator<'a> {
         for port in requested {
             match self.find_conflict(&key.namespace, &port) {
                 Some(holder) => {
-                    warning = warning.or_else(|| Some(format!("port {port} is used by {holder}")))
+                    warning = warning.or_else(|| Some(format!("port {port} is used by {holder}")));
                 }
                 None => granted.push(port),
             }

@@ -187,7 +187,7 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
     run::enqueue_changed(&context.nodes, &queue);
     let handler_queue = Arc::clone(&queue);
     context.leases.on_old_and_new(move |lease| {
-        handler_queue.add(ObjectKey::new("", lease.metadata.name.clone()))
+        handler_queue.add(ObjectKey::new("", lease.metadata.name.clone()));
     });
     let context = Arc::clone(context);
     let state = Arc::new(State::default());

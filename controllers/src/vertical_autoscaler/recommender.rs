@@ -268,7 +268,7 @@ fn desired_status(
     {
         match message {
             Some(message) => {
-                Condition::set(&mut list, kind, ConditionStatus::True, kind, message, now)
+                Condition::set(&mut list, kind, ConditionStatus::True, kind, message, now);
             }
             None => list.retain(|condition| condition.r#type != kind),
         }

@@ -142,7 +142,7 @@ async fn reconcile_claims(context: Arc<Context>, key: ObjectKey) -> ReconcileRes
         let pods: Vec<Pod> = pods.into_iter().map(Pod::from).collect();
         let mut consumers: HashMap<ObjectKey, Vec<&Pod>> = HashMap::new();
         pods.iter().for_each(|pod| {
-            pod.pvc_keys().for_each(|claim| consumers.entry(claim).or_default().push(pod))
+            pod.pvc_keys().for_each(|claim| consumers.entry(claim).or_default().push(pod));
         });
         let change_count = changes.len();
         changes.retain(|(claim, _)| {
@@ -204,13 +204,13 @@ pub fn start_classes(
     run::enqueue_changed(&context.attributes_classes, &queue);
     let work_queue = Arc::clone(&queue);
     context.claims.on_old_and_new(move |claim| {
-        claim_attributes_classes(claim).for_each(|class| work_queue.add(ObjectKey::new("", class)))
+        claim_attributes_classes(claim).for_each(|class| work_queue.add(ObjectKey::new("", class)));
     });
     let work_queue = Arc::clone(&queue);
     context.volumes.on_old_and_new(move |volume| {
         volume_attributes_class(volume)
             .into_iter()
-            .for_each(|class| work_queue.add(ObjectKey::new("", class)))
+            .for_each(|class| work_queue.add(ObjectKey::new("", class)));
     });
     run::controller(
         context,

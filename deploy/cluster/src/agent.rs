@@ -346,7 +346,7 @@ impl EnrolledAgent {
             // Log at debug level only, because the kubelet already reports an unreachable API
             // server.
             let polled = poll.await.inspect_err(|error| {
-                tracing::debug!("cannot update the list of servers: {error:#}")
+                tracing::debug!("cannot update the list of servers: {error:#}");
             });
             if polled.as_ref().is_err_and(|error| format!("{error:#}").contains("UnknownIssuer")) {
                 tracing::warn!(

@@ -134,7 +134,7 @@ impl Service {
                     .await?;
             }
             Request::Remove { name } => {
-                self.apply_change(move || membership::remove_autoscaled(&cluster, &name)).await?
+                self.apply_change(move || membership::remove_autoscaled(&cluster, &name)).await?;
             }
         }
         Ok(describe_agents(provision::read_spec(&self.paths)?))

@@ -57,7 +57,7 @@ impl Hierarchies {
             match mount.fs_type.as_str() {
                 // A rootless cluster mounts each hierarchy again, over the host's mount.
                 "cgroup" if !hierarchies.v1.contains(&mount.mount_point) => {
-                    hierarchies.v1.push(mount.mount_point)
+                    hierarchies.v1.push(mount.mount_point);
                 }
                 "cgroup2" if hierarchies.v2.is_none() => hierarchies.v2 = Some(mount.mount_point),
                 _ => {}

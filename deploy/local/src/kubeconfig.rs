@@ -77,7 +77,7 @@ pub(crate) fn refresh(
     user: &CertificateKeyPair,
 ) -> Result<()> {
     update_existing(path, |config| {
-        config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key())
+        config.replace_certificates(context, ca, &user.certificate, &user.kubeconfig_key());
     })
 }
 

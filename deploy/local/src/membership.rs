@@ -177,7 +177,11 @@ impl MembershipChange {
         let nodes = vec![node.clone()];
         match token {
             Some(token) => {
-                write_atomically(&self.paths.token(&node.name), token.as_bytes(), SECRET_FILE_MODE)?
+                write_atomically(
+                    &self.paths.token(&node.name),
+                    token.as_bytes(),
+                    SECRET_FILE_MODE,
+                )?;
             }
             None => join::issue_token(&self.paths, server, nodes.clone())?,
         }

@@ -66,7 +66,7 @@ pub fn enable_nesting(cgroup: &Path) -> Result<()> {
         move_to_leaf(&directory)?;
         match fs::write(directory.join("cgroup.subtree_control"), request.join(" ")) {
             Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => {
-                thread::sleep(RETRY_INTERVAL)
+                thread::sleep(RETRY_INTERVAL);
             }
             enabled => {
                 return enabled.with_context(|| {

@@ -55,7 +55,7 @@ fn serve() -> Result<()> {
         let listener = listener.try_clone()?;
         // A failed connection concerns only its client.
         thread::spawn(move || {
-            listener.incoming().flatten().for_each(|stream| drop(respond(&stream)))
+            listener.incoming().flatten().for_each(|stream| drop(respond(&stream)));
         });
     }
     signals.wait()?;

@@ -83,10 +83,10 @@ impl Configuration {
             match (option.as_str(), parse_bool(text)) {
                 (_, None) => errors.add(&field, text, "must be true or false"),
                 ("full-pcpus-only", Some(is_enabled)) => {
-                    self.cpu_policy.full_pcpus_only = is_enabled
+                    self.cpu_policy.full_pcpus_only = is_enabled;
                 }
                 ("strict-cpu-reservation", Some(is_enabled)) => {
-                    self.cpu_policy.strict_reservation = is_enabled
+                    self.cpu_policy.strict_reservation = is_enabled;
                 }
                 (other, Some(false)) if UNSUPPORTED_CPU_OPTIONS.contains(&other) => {}
                 _ => errors.add(
@@ -139,7 +139,7 @@ impl Configuration {
                 },
                 "max-allowable-numa-nodes" => match text.parse() {
                     Ok(limit) if limit >= self.topology_manager.nodes_max => {
-                        self.topology_manager.nodes_max = limit
+                        self.topology_manager.nodes_max = limit;
                     }
                     _ => errors.add(&field, text, "must be a number of at least 8"),
                 },

@@ -61,7 +61,7 @@ impl Driver {
             endpoint: endpoint.to_owned(),
             channel,
             deregistered: CancellationToken::new(),
-            client: client,
+            client,
         })
     }
 

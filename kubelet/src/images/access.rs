@@ -178,13 +178,13 @@ impl ImageAccess {
                 id,
                 Some(credential),
                 self.verification.requires_pull_record(),
-            )
+            );
         })
     }
 
     pub fn record_anonymous_pull(&self, name: &str, id: &str) -> io::Result<()> {
         self.update(|records| {
-            records.record_pull(name, id, None, self.verification.requires_pull_record())
+            records.record_pull(name, id, None, self.verification.requires_pull_record());
         })
     }
 

@@ -72,20 +72,20 @@ impl Tar {
 
     pub fn symlink(self, name: &str, target: &str) -> Self {
         self.add(name, tar::EntryType::Symlink, b"", |header| {
-            header.set_link_name_literal(target).unwrap()
+            header.set_link_name_literal(target).unwrap();
         })
     }
 
     pub fn hard_link(self, name: &str, target: &str) -> Self {
         self.add(name, tar::EntryType::Link, b"", |header| {
-            header.set_link_name_literal(target).unwrap()
+            header.set_link_name_literal(target).unwrap();
         })
     }
 
     /// A FIFO, or the device 1/3.
     pub fn special(self, name: &str, kind: tar::EntryType) -> Self {
         self.add(name, kind, b"", |header| {
-            header.set_device_major(1).and_then(|()| header.set_device_minor(3)).unwrap()
+            header.set_device_major(1).and_then(|()| header.set_device_minor(3)).unwrap();
         })
     }
 

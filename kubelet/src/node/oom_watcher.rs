@@ -34,7 +34,7 @@ pub async fn watch(on_oom_kill: impl Fn(&str)) -> io::Result<()> {
                 }
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                tokio::time::sleep(POLL_INTERVAL).await
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             // `EPIPE` means that records were overwritten before they were read.
             Err(error)

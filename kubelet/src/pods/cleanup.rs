@@ -99,7 +99,7 @@ impl Worker {
                         pod = model::describe(pod),
                         %error,
                         "cannot delete the pod; retrying",
-                    )
+                    );
                 }
             }
             tokio::time::sleep(backoff.next_delay()).await;

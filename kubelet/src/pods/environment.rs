@@ -178,7 +178,7 @@ pub fn build(
         };
         match data {
             Some(entries) => entries.iter().for_each(|(key, value)| {
-                set(&mut declared, format!("{prefix}{key}"), value.clone())
+                set(&mut declared, format!("{prefix}{key}"), value.clone());
             }),
             None if optional == Some(true) => {}
             None => bail!("{resource_name} \"{name}\" not found"),

@@ -364,7 +364,7 @@ impl Worker {
                 })?;
             match mounted {
                 ImageVolume::MountedOnNode => {
-                    drop(directories.insert(volume.name.clone(), mount_point))
+                    drop(directories.insert(volume.name.clone(), mount_point));
                 }
                 ImageVolume::MountedByRuntime => {
                     runtime_mounted.insert(volume.name.clone(), image);

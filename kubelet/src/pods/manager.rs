@@ -422,7 +422,7 @@ async fn remove_sandboxes(
                     pod = sandbox.pod_name,
                     %error,
                     "cannot remove an orphaned pod sandbox; retrying",
-                )
+                );
             }
         }
     }

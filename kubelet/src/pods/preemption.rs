@@ -286,7 +286,7 @@ mod tests {
             let deleted =
                 json!({"metadata": {"name": "new", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
             sender.send_modify(|desired| {
-                desired.pod = Arc::new(serde_json::from_value(deleted).unwrap())
+                desired.pod = Arc::new(serde_json::from_value(deleted).unwrap());
             });
         };
         tokio::join!(until_terminating(&mut desired, tokio::time::sleep(hour)), delete);

@@ -55,7 +55,7 @@ pub(super) async fn retry_runtime<T, F: Future<Output = Result<T, RuntimeError>>
         match call().await {
             Ok(response) => return response,
             Err(error) if attempts.is_multiple_of(120) => {
-                tracing::warn!(%error, "still waiting for the container runtime")
+                tracing::warn!(%error, "still waiting for the container runtime");
             }
             Err(error) => tracing::debug!(%error, "waiting for the container runtime"),
         }

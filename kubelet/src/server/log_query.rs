@@ -122,7 +122,7 @@ impl LogQuery {
             (_, 1..) => invalid("query", json!(self.files), "cannot specify a file and service"),
             (2.., 0) => invalid("query", json!(self.files), "cannot specify more than one file"),
             (_, 0) if self.has_options() => {
-                invalid("query", json!(self.files), "cannot specify file with options")
+                invalid("query", json!(self.files), "cannot specify file with options");
             }
             (_, 0) => {}
         }

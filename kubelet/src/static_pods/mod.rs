@@ -213,7 +213,7 @@ fn load_pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
                     path = %path.display(),
                     error = format!("{error:#}"),
                     "invalid static pod manifest",
-                )
+                );
             }
         }
     }

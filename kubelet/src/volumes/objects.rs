@@ -328,7 +328,7 @@ mod tests {
         let next_watch = async || {
             tokio::time::timeout(Duration::from_secs(30), server.watch_requested.notified())
                 .await
-                .unwrap()
+                .unwrap();
         };
         objects.subscribe("pod", &[reference.clone()].into(), &Subscriber::default());
         next_watch().await;

@@ -111,11 +111,11 @@ fn parse_part(part: &str, bounds: &Bounds) -> Result<Field, ParseError> {
         _ => return Err(ParseError::TooManySlashes { part: part.to_owned() }),
     };
     if start < bounds.min {
-        Err(ParseError::BelowMinimum { start: start, min: bounds.min, part: part.to_owned() })
+        Err(ParseError::BelowMinimum { start, min: bounds.min, part: part.to_owned() })
     } else if end > bounds.max {
-        Err(ParseError::AboveMaximum { end: end, max: bounds.max, part: part.to_owned() })
+        Err(ParseError::AboveMaximum { end, max: bounds.max, part: part.to_owned() })
     } else if start > end {
-        Err(ParseError::ReversedRange { start: start, end: end, part: part.to_owned() })
+        Err(ParseError::ReversedRange { start, end, part: part.to_owned() })
     } else if step == 0 {
         Err(ParseError::ZeroStep { part: part.to_owned() })
     } else {

@@ -270,7 +270,7 @@ fn decode_time(scalar: Scalar, bytes: &[u8]) -> Result<Option<Value>, ProtobufEr
         match (field, wire) {
             (1, WireValue::Number(value)) => seconds = value.cast_signed(),
             (2, WireValue::Number(value)) => {
-                nanoseconds = i32::try_from(value.cast_signed()).unwrap_or(0)
+                nanoseconds = i32::try_from(value.cast_signed()).unwrap_or(0);
             }
             _ => {}
         }

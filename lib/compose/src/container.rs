@@ -297,16 +297,16 @@ fn security_context(service: &Field<'_>) -> Value {
         let text = option.text().unwrap_or_default();
         match text.split_once([':', '=']).unwrap_or((text, "true")) {
             ("no-new-privileges", value @ ("true" | "false")) => {
-                context["allowPrivilegeEscalation"] = (value == "false").into()
+                context["allowPrivilegeEscalation"] = (value == "false").into();
             }
             ("seccomp", "unconfined") => context["seccompProfile"]["type"] = "Unconfined".into(),
             ("apparmor", "unconfined") => context["appArmorProfile"]["type"] = "Unconfined".into(),
             ("apparmor", name) => {
-                context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name})
+                context["appArmorProfile"] = json!({"type": "Localhost", "localhostProfile": name});
             }
             ("label", _) => option.warn("has no effect: SELinux is not supported"),
             _ => {
-                option.reject("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE")
+                option.reject("expected no-new-privileges, seccomp=unconfined or apparmor=PROFILE");
             }
         }
     }

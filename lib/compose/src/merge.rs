@@ -56,10 +56,10 @@ fn expand(service: &mut Value) {
         }
         match key.as_str() {
             "environment" | "labels" | "annotations" | "sysctls" | "networks" => {
-                to_mapping(value, &Value::Null)
+                to_mapping(value, &Value::Null);
             }
             "depends_on" => {
-                to_mapping(value, &json!({"condition": "service_started", "required": "true"}))
+                to_mapping(value, &json!({"condition": "service_started", "required": "true"}));
             }
             "deploy" => expand(value),
             "env_file" => to_long_form(value, |path| json!({"path": path})),

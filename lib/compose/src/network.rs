@@ -102,7 +102,7 @@ impl<'a> Builder<'a> {
         for port in &published {
             match port.published {
                 Some(number) if reserved.ports.insert((number, port.protocol.clone())) => {
-                    fixed.push(port.to_service_port(number))
+                    fixed.push(port.to_service_port(number));
                 }
                 Some(number) => field.reject(format!("port {number} is published twice")),
                 None => ephemeral.push(port.to_service_port(port.target)),

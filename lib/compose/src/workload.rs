@@ -121,7 +121,7 @@ impl Builder<'_> {
                     update.get("monitor").seconds().map(|n| n.to_string()).into();
             }
             Some("continue") => {
-                update.warn_ignored("failure_action monitor", "a failed update pauses")
+                update.warn_ignored("failure_action monitor", "a failed update pauses");
             }
             _ => update.warn_ignored("monitor", "it needs `failure_action: rollback`"),
         }

@@ -31,7 +31,7 @@ impl Lock {
                 Err(error)
                     if error.kind() == ErrorKind::AlreadyExists && Instant::now() < deadline =>
                 {
-                    std::thread::sleep(POLL_INTERVAL)
+                    std::thread::sleep(POLL_INTERVAL);
                 }
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                     bail!(

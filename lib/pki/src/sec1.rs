@@ -22,13 +22,13 @@ pub(crate) fn from_pkcs8(key: &str) -> Option<String> {
             .ok()?;
     // The inner key usually omits the curve, which belongs after the version and the secret.
     let curve = yasna::construct_der(|writer| {
-        writer.write_tagged(Tag::context(0), |writer| writer.write_oid(&curve))
+        writer.write_tagged(Tag::context(0), |writer| writer.write_oid(&curve));
     });
     if !fields.get(2..)?.contains(&curve) {
         fields.insert(2, curve);
     }
     let der = yasna::construct_der(|writer| {
-        writer.write_sequence(|writer| writer.next().write_der(&fields.concat()))
+        writer.write_sequence(|writer| writer.next().write_der(&fields.concat()));
     });
     Some(pem::encode_config(
         &Pem::new("EC PRIVATE KEY", der),

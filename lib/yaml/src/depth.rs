@@ -35,7 +35,7 @@ pub fn exceeds(text: &[u8], limit: usize) -> bool {
         let open =
             STATES.into_iter().zip(std::mem::take(&mut depths)).filter(|(_, depth)| *depth > 0);
         let mut record = |(state, depth): (State, usize)| {
-            depths[state as usize] = depths[state as usize].max(depth)
+            depths[state as usize] = depths[state as usize].max(depth);
         };
         if matches!(character, '[' | '{') && (is_blank(previous) || previous == BYTE_ORDER_MARK) {
             record((BetweenTokens, 1));

@@ -57,7 +57,7 @@ fn write_items(text: &mut String, items: &[Value], indent: usize) {
         text.push_str("- ");
         match item {
             Value::Object(members) if !members.is_empty() => {
-                write_members(text, members, indent + 2)
+                write_members(text, members, indent + 2);
             }
             Value::Array(items) if !items.is_empty() => write_items(text, items, indent + 2),
             leaf => write_leaf(text, leaf, indent + 2),

@@ -27,10 +27,10 @@ impl Route {
         let mut regex = None;
         match &mut spec.path {
             Path::Exact(text) | Path::Prefix(text) => {
-                *text = path::normalize(text).map_or_else(|| text.clone(), String::from)
+                *text = path::normalize(text).map_or_else(|| text.clone(), String::from);
             }
             Path::Regex { pattern, .. } => {
-                regex = RegexBuilder::new(pattern).size_limit(REGEX_SIZE_LIMIT).build().ok()
+                regex = RegexBuilder::new(pattern).size_limit(REGEX_SIZE_LIMIT).build().ok();
             }
             Path::Fallback => {}
         }
@@ -95,10 +95,10 @@ impl Route {
                 .concat();
             }
             (Rewrite::Template(template), _, Some(regex)) => {
-                regex.captures(&normalized)?.expand(template, &mut target)
+                regex.captures(&normalized)?.expand(template, &mut target);
             }
             (Rewrite::Full(new) | Rewrite::Prefix(new) | Rewrite::Template(new), ..) => {
-                target.push_str(new)
+                target.push_str(new);
             }
         }
         if !target.starts_with('/') {

@@ -206,7 +206,7 @@ impl Detector {
             }
             Packet::Booting => self.record_response(sender, packet),
             Packet::IndirectAck(subject) if subject == sender => {
-                self.record_response(sender, packet)
+                self.record_response(sender, packet);
             }
             Packet::IndirectAck(subject) => {
                 self.peers

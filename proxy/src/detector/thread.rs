@@ -54,7 +54,7 @@ pub fn run(mut options: Options) -> io::Result<()> {
                 options.members.borrow().as_ref().map(|members| members.self_address);
             match self_address.map(|self_address| (self_address, Sockets::bind(self_address))) {
                 Some((self_address, Ok(sockets))) => {
-                    options.run_detector(self_address, &sockets, &mut state, &mut verified)
+                    options.run_detector(self_address, &sockets, &mut state, &mut verified);
                 }
                 Some((self_address, Err(error))) => {
                     // A missing address is not recorded here, because the pod network already
@@ -111,7 +111,7 @@ impl Options {
             }
             detector.is_booting = !state.has_run_pods && !*self.has_pods.borrow();
             sockets.receive(next_tick.saturating_sub(start.elapsed()), |sender, packet| {
-                detector.receive(sender, packet)
+                detector.receive(sender, packet);
             });
             let now = start.elapsed();
             if now >= next_tick {

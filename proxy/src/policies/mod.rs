@@ -216,7 +216,7 @@ impl Policies {
                 changes.pods = cache.keys();
             } else {
                 changes.pods.iter().for_each(|key| {
-                    cache.set_pod(key, self.pod_versions(reflectors.as_ref(), key))
+                    cache.set_pod(key, self.pod_versions(reflectors.as_ref(), key));
                 });
             }
             let mut script: String = tables

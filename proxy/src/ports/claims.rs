@@ -143,7 +143,7 @@ impl Claim {
 pub fn service_claims(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim> {
     let mut claims = Vec::new();
     let mut add = |kind, port: Port, scope| {
-        claims.push(Claim::for_object(&service.metadata, kind, port, scope))
+        claims.push(Claim::for_object(&service.metadata, kind, port, scope));
     };
     let ingress = &service.status.load_balancer.ingress;
     let is_assigned_to_node = ingress.iter().any(|entry| {

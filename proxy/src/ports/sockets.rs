@@ -46,7 +46,7 @@ fn parse(protocol: &str, table: impl BufRead) -> io::Result<Vec<Claim>> {
         };
         match (protocol, state) {
             ("TCP", TCP_LISTEN) | ("UDP", UDP_UNCONNECTED) => {
-                claims.extend(parse_socket(protocol, local))
+                claims.extend(parse_socket(protocol, local));
             }
             // The listeners come first, and a busy machine has very many connections.
             ("TCP", _) => break,

@@ -42,7 +42,7 @@ impl PodIndex {
         for (_, selector) in terms(pod) {
             match required_labels(selector).next() {
                 Some((key, values)) => {
-                    keys.extend(values.iter().map(|value| Key::Term(Some((key, value.as_str())))))
+                    keys.extend(values.iter().map(|value| Key::Term(Some((key, value.as_str())))));
                 }
                 None => keys.push(Key::Term(None)),
             }
@@ -85,7 +85,7 @@ impl PodIndex {
             match (&term.namespaces[..], &term.namespace_selector) {
                 ([namespace], None) => keys.extend(self.most_selective_keys(namespace, selector)),
                 (namespaces, None) => {
-                    keys.extend(namespaces.iter().map(|namespace| Key::Namespace(namespace)))
+                    keys.extend(namespaces.iter().map(|namespace| Key::Namespace(namespace)));
                 }
                 (_, Some(_)) => keys.push(Key::All),
             }

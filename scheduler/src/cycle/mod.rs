@@ -390,7 +390,7 @@ fn total_scores(
     let mut totals: Vec<i64> =
         feasible.iter().map(|(_, node_result)| node_result.scores.weighted_sum).collect();
     let mut add = |weight: i64, scores: Vec<i64>| {
-        totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score)
+        totals.iter_mut().zip(scores).for_each(|(total, score)| *total += weight * score);
     };
     let normalized = |score_of: fn(&plugins::node_result::Scores) -> i64, reversed| {
         let mut scores: Vec<i64> =

@@ -285,9 +285,9 @@ impl Inventory {
                         index,
                     });
                 if has_conditions {
-                    with_conditions.extend(slice_devices)
+                    with_conditions.extend(slice_devices);
                 } else {
-                    devices.extend(slice_devices)
+                    devices.extend(slice_devices);
                 }
             }
         }

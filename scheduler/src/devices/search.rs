@@ -564,7 +564,7 @@ mod tests {
         }
         let mut requests = singles(9);
         requests.iter_mut().for_each(|request| {
-            request["exactly"]["capacity"] = json!({"requests": {"memory": "6Gi"}})
+            request["exactly"]["capacity"] = json!({"requests": {"memory": "6Gi"}});
         });
         claim(&mut cluster, "c", &json!({"requests": requests}), &json!({}));
         assert_eq!(decide(&cluster, &["c"]).unwrap().0, "b");

@@ -267,7 +267,7 @@ impl Driver {
             }
             match self.decide(&next.pod) {
                 Decision::Node { name, volumes, devices } => {
-                    self.bind(next, name, volumes, devices, cancel).await
+                    self.bind(next, name, volumes, devices, cancel).await;
                 }
                 Decision::Unschedulable(failure) => self.handle_failure(&next, *failure).await,
             }

@@ -147,16 +147,16 @@ impl World {
                     group.scheduled_condition.reason = ConditionReason::Other;
                 }),
                 Action::RollBack(pods) => {
-                    pods.iter().for_each(|pod| self.set(&pod.metadata.name, None))
+                    pods.iter().for_each(|pod| self.set(&pod.metadata.name, None));
                 }
                 Action::Wait(report) => {
                     self.edit_group(&key.1, |group| {
-                        group.scheduled_condition.message.clone_from(&report.message)
+                        group.scheduled_condition.message.clone_from(&report.message);
                     });
                     for (victim, _) in report.victims {
                         self.evicted.push(victim.metadata.name.clone());
                         self.edit(&victim.metadata.name, |pod| {
-                            pod.metadata.deletion_timestamp = Some(jiff::Timestamp::MAX)
+                            pod.metadata.deletion_timestamp = Some(jiff::Timestamp::MAX);
                         });
                     }
                 }
@@ -166,10 +166,14 @@ impl World {
         while let Some(next) = self.queue.pop(self.now) {
             match Scheduler::default().decide(&next.pod, &self.cluster, &mut |_, _| {}) {
                 Decision::Node { name, .. } => {
-                    self.edit(&next.pod.metadata.name, |pod| pod.spec.node_name = name)
+                    self.edit(&next.pod.metadata.name, |pod| pod.spec.node_name = name);
                 }
                 Decision::Unschedulable(failure) => {
-                    self.queue.mark_unschedulable(&next.pod.metadata.uid, failure.plugins, self.now)
+                    self.queue.mark_unschedulable(
+                        &next.pod.metadata.uid,
+                        failure.plugins,
+                        self.now,
+                    );
                 }
             }
         }
@@ -340,7 +344,7 @@ fn gangs_fit_where_the_best_node_for_each_pod_would_not_do() {
 fn pods_wait_for_their_group_and_those_beyond_the_minimum_are_scheduled_singly() {
     let mut world = World::new(1);
     (0..5).for_each(|index| {
-        world.add(&format!("g-{index}"), 1, json!({"schedulingGroup": {"podGroupName": "g"}}))
+        world.add(&format!("g-{index}"), 1, json!({"schedulingGroup": {"podGroupName": "g"}}));
     });
     world.run_after(0);
     assert!(world.bound("g").is_empty());

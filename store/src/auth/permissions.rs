@@ -139,11 +139,11 @@ impl Auth {
         for operation in request.success.iter().chain(&request.failure) {
             match &operation.request {
                 Some(Request::RequestRange(nested)) => {
-                    self.authorize_read(caller, &nested.key, &nested.range_end)?
+                    self.authorize_read(caller, &nested.key, &nested.range_end)?;
                 }
                 Some(Request::RequestPut(nested)) => self.authorize_put(caller, nested)?,
                 Some(Request::RequestDeleteRange(nested)) => {
-                    self.authorize_delete(caller, nested)?
+                    self.authorize_delete(caller, nested)?;
                 }
                 Some(Request::RequestTxn(nested)) => self.authorize_txn(caller, nested)?,
                 None => {}

@@ -278,7 +278,7 @@ mod tests {
         let mut metadata = SnapshotMetadata::default();
         for (bucket, pairs) in buckets(&memory).unwrap() {
             pairs.iter().for_each(|(key, value)| {
-                metadata.parse_entry(bucket.as_bytes(), key, value).unwrap()
+                metadata.parse_entry(bucket.as_bytes(), key, value).unwrap();
             });
         }
         assert_eq!((metadata.index, metadata.compacted, metadata.finished_compaction), (9, 5, 5));

@@ -51,7 +51,7 @@ pub fn entries(log: &wal::Log, is_single_member: bool) -> Result<Vec<Entry>, u64
         match effect(entry) {
             Effect::None => {}
             Effect::Apply(applied) if is_single_member || entry.index <= log.committed => {
-                converted.push(*applied)
+                converted.push(*applied);
             }
             Effect::Apply(_) | Effect::Unknown => return Err(entry.index),
         }

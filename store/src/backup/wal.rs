@@ -277,7 +277,7 @@ pub(super) mod tests {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(read_after(directory.path(), 5).unwrap(), None);
         let write = |name: &str, segment: &[u8]| {
-            std::fs::write(directory.path().join(name), segment).unwrap()
+            std::fs::write(directory.path().join(name), segment).unwrap();
         };
         write("0000000000000000-0000000000000000.wal", b"nobody looks into what is older");
         write(

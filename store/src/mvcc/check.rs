@@ -77,7 +77,7 @@ fn check_limits(request: &pb::TxnRequest, max: usize, depth: usize) -> Result<()
             Some(request_op::Request::RequestPut(nested)) => put(nested)?,
             Some(request_op::Request::RequestDeleteRange(nested)) => delete_range(nested)?,
             Some(request_op::Request::RequestTxn(nested)) => {
-                check_limits(nested, max - largest_count, depth + 1)?
+                check_limits(nested, max - largest_count, depth + 1)?;
             }
             None => return Err(Error::KeyNotFound),
         }

@@ -101,7 +101,7 @@ impl Remote {
             let changed = members(&urls, files).map(|members| self.endpoints.replace(members));
             match changed {
                 Ok(true) => {
-                    tracing::info!(endpoints = urls.join(","), "the cluster's endpoints changed")
+                    tracing::info!(endpoints = urls.join(","), "the cluster's endpoints changed");
                 }
                 Ok(false) => {}
                 Err(error) => tracing::warn!(%error, "the members advertise unusable URLs"),

@@ -28,7 +28,7 @@ pub async fn run(core: Arc<Core>) {
             let database = core.state.database();
             match crate::blocking::run(move || database.flush()).await {
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "cannot flush the database's write buffers")
+                    tracing::warn!(%error, "cannot flush the database's write buffers");
                 }
                 flushed => drop(flushed),
             }

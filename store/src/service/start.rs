@@ -551,7 +551,7 @@ fn retry_while_locked<T, E: std::error::Error>(open: impl Fn() -> Result<T, E>) 
     loop {
         match open() {
             Err(error) if is_locked(&error) && Instant::now() < deadline => {
-                std::thread::sleep(Duration::from_millis(20))
+                std::thread::sleep(Duration::from_millis(20));
             }
             opened => return opened,
         }

@@ -162,7 +162,7 @@ impl Writer<'_> {
         next.change(caller, change)?;
         match change {
             Change::Token(token) => {
-                self.applied.tokens.push((token.user.clone(), token.token.clone()))
+                self.applied.tokens.push((token.user.clone(), token.token.clone()));
             }
             Change::Disable(_) => self.invalidate_tokens(None),
             Change::UserDelete(request) => self.invalidate_tokens(Some(&request.name)),

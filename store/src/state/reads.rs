@@ -89,7 +89,7 @@ impl State {
                     usize::from(found.is_some())
                 }
                 None => self.visit(snapshot, &range, revision, limit, |found| {
-                    add(request, &mut encoder, found)
+                    add(request, &mut encoder, found);
                 })?,
             };
             Ok((revision, finish(request, encoder, limit, count).into()))
@@ -137,7 +137,7 @@ impl State {
             )?;
             let mut encoder = ResponseEncoder::new(Vec::with_capacity(encoded::FIRST_CHUNK_BYTES));
             let count = self.visit(snapshot, range, revision, limit, |found| {
-                add(request, &mut encoder, found)
+                add(request, &mut encoder, found);
             })?;
             let chunks = finish(request, encoder, limit, count)
                 .into_iter()

@@ -51,13 +51,13 @@ impl ReloadingCert {
             match status {
                 ExpiryStatus::Valid => {}
                 ExpiryStatus::RenewalDue => {
-                    tracing::warn!(%cert, "the certificate expires soon: renew it")
+                    tracing::warn!(%cert, "the certificate expires soon: renew it");
                 }
                 ExpiryStatus::Expired => {
                     tracing::warn!(
                         %cert,
                         "the certificate has expired and will be rejected: renew it",
-                    )
+                    );
                 }
             }
         }

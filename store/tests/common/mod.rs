@@ -31,7 +31,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         // Shutdown is idempotent.
         tokio::task::block_in_place(|| {
-            tokio::runtime::Handle::current().block_on(self.0.shutdown())
+            tokio::runtime::Handle::current().block_on(self.0.shutdown());
         });
     }
 }

@@ -69,7 +69,7 @@ async fn member_with_entries_that_the_majority_lost_does_not_start_and_keeps_the
         stop(start(&members).await, &members).await;
         let reverted = &members[..2];
         reverted.iter().for_each(|options| {
-            copy(&options.data_dir, &options.data_dir.with_extension("snapshot"))
+            copy(&options.data_dir, &options.data_dir.with_extension("snapshot"));
         });
         let running = start(&members).await;
         write(&running[2], "lost", lost).await;

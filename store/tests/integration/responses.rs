@@ -150,7 +150,7 @@ async fn member_list_and_nested_txn_headers_have_no_revision() {
 async fn cors_headers_are_sent_only_for_allowed_origins() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member_with(&directory, |options| {
-        options.origins = Some(vec!["http://a:1".to_owned()])
+        options.origins = Some(vec!["http://a:1".to_owned()]);
     })
     .await;
     let send = async |method: &str, path: &str, origin: &str| {

@@ -346,7 +346,7 @@ async fn large_revision_is_fragmented_only_on_request() {
     let directory = tempfile::tempdir().unwrap();
     // A fragment may exceed the request size limit by 512 KiB.
     let member = crate::single_member::member_with(&directory, |options| {
-        options.request_bytes_max = 400 << 10
+        options.request_bytes_max = 400 << 10;
     })
     .await;
     for number in 0..5 {
@@ -422,7 +422,7 @@ async fn stream_at_watch_limit_rejects_new_watches_until_one_is_canceled() {
 async fn zero_progress_interval_uses_the_default() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member_with(&directory, |options| {
-        options.watch_progress_interval = Duration::ZERO
+        options.watch_progress_interval = Duration::ZERO;
     })
     .await;
     let mut stream = Stream::open(
@@ -441,7 +441,7 @@ async fn zero_progress_interval_uses_the_default() {
 async fn progress_notification_never_rewinds_watch_before_its_start() {
     let directory = tempfile::tempdir().unwrap();
     let member = crate::single_member::member_with(&directory, |options| {
-        options.watch_progress_interval = Duration::from_millis(100)
+        options.watch_progress_interval = Duration::from_millis(100);
     })
     .await;
     let last_seen = member.revision() + 2;

@@ -56,7 +56,7 @@ pub unsafe extern "C" fn clock_gettime(
     let seconds = libc::time_t::try_from(now / 1000).unwrap_or(libc::time_t::MAX);
     // SAFETY: the caller guarantees that `time` is valid for writes.
     unsafe {
-        time.write(libc::timespec { tv_sec: seconds, tv_nsec: to_long(now % 1000 * 1_000_000) })
+        time.write(libc::timespec { tv_sec: seconds, tv_nsec: to_long(now % 1000 * 1_000_000) });
     };
     0
 }

@@ -58,7 +58,7 @@ pub fn generate(
         match random.random_range(0..16) {
             14..=15 => delay_member(random, members, target, now, &mut schedule),
             0..=2 => {
-                schedule.extend([(now, Fault::PowerCut(target)), (until, Fault::Start(target))])
+                schedule.extend([(now, Fault::PowerCut(target)), (until, Fault::Start(target))]);
             }
             3 => {
                 // All members lose power in quick succession.
@@ -84,7 +84,7 @@ pub fn generate(
                 .extend([(now, Fault::Cut(target, other)), (until, Fault::Heal(target, other))]),
             8 => schedule.push((now, Fault::Reset(target, other))),
             9..=10 => {
-                schedule.extend([(now, Fault::Pause(target)), (until, Fault::Resume(target))])
+                schedule.extend([(now, Fault::Pause(target)), (until, Fault::Resume(target))]);
             }
             11 => {
                 let stall = random.random_range(20..800);

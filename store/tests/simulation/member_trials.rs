@@ -161,7 +161,7 @@ fn queued_proposals_share_fsyncs(root: &Path) -> Result<(), String> {
 
 fn auto_compaction_retains_configured_revisions(root: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(root, 1, |options| {
-        options.auto_compaction = Some(AutoCompaction::Revision(10))
+        options.auto_compaction = Some(AutoCompaction::Revision(10));
     })?;
     for oldest in [21, 51] {
         write(&mut cluster, 0, 30, 2)?;

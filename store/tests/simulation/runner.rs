@@ -96,7 +96,7 @@ pub fn mutations() -> ExitCode {
         };
         match find(mutation) {
             Some((seed, check)) => {
-                println!("mutation {}: found by {check} in seed {seed}", mutation.name)
+                println!("mutation {}: found by {check} in seed {seed}", mutation.name);
             }
             None => {
                 println!(

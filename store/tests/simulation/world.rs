@@ -135,7 +135,7 @@ pub fn run(seed: u64, bug: Option<Injection>, root: &Path) -> Report {
         }
         Some(Injection::Network(forgery)) => world.network.forge(forgery),
         Some(Injection::FastClocks) => {
-            world.members.iter_mut().for_each(|member| member.speed *= 2)
+            world.members.iter_mut().for_each(|member| member.speed *= 2);
         }
         None => {}
     }

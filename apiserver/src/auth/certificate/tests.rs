@@ -42,7 +42,7 @@ fn uid_is_read_from_subject_and_must_not_be_empty() {
         params.distinguished_name.push(DnType::CommonName, "ann");
         // Duplicate UIDs are not tested: rcgen keeps only one attribute of each type.
         uids.iter().for_each(|uid| {
-            params.distinguished_name.push(DnType::CustomDnType(UID_OID.to_vec()), *uid)
+            params.distinguished_name.push(DnType::CustomDnType(UID_OID.to_vec()), *uid);
         });
         params.self_signed(&key).unwrap().der().clone()
     };

@@ -283,7 +283,11 @@ impl Validator<'_> {
             let field_path = format!("{field_path}[{index}]");
             match (rule.claim.is_empty(), rule.expression.is_empty()) {
                 (false, false) => {
-                    self.invalid(&field_path, &rule.claim, "claim and expression can't both be set")
+                    self.invalid(
+                        &field_path,
+                        &rule.claim,
+                        "claim and expression can't both be set",
+                    );
                 }
                 (true, true) => self.required(&field_path, "claim or expression is required"),
                 (false, true) if !rule.message.is_empty() => {

@@ -47,7 +47,7 @@ impl Issuer {
             match ALGORITHMS.iter().find(|(supported, _)| supported == name) {
                 Some((_, algorithm)) => algorithms.push(*algorithm),
                 None => {
-                    errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}"))
+                    errors.push(format!("--oidc-signing-algs: unsupported signing alg: {name:?}"));
                 }
             }
         }

@@ -80,7 +80,7 @@ impl TokenStreams {
                 Change::Put(object, _)
                     if object.header.is_deleting || cache.resource.key == SECRETS =>
                 {
-                    self.trigger(&object.key)
+                    self.trigger(&object.key);
                 }
                 Change::Put(..) => {}
             }

@@ -66,7 +66,7 @@ impl WebSocketUpgrade {
             match upgrade.await {
                 Ok(connection) => {
                     send(response::socket::open(TokioIo::new(connection)).await, frames, encoding)
-                        .await
+                        .await;
                 }
                 Err(error) => tracing::debug!(%error, "WebSocket upgrade failed"),
             }

@@ -126,7 +126,7 @@ async fn webhook(request: Request<Bytes>) -> Response<Full<Bytes>> {
         // Allows the request only if the timeout is below the configured ten seconds.
         "/hurry" => {
             response["allowed"] =
-                json!(request.uri().query().is_some_and(|query| query.len() == "timeout=9s".len()))
+                json!(request.uri().query().is_some_and(|query| query.len() == "timeout=9s".len()));
         }
         "/silent" => std::future::pending().await,
         "/broken" => return answer_json(500, &json!({ "x": 1 })),

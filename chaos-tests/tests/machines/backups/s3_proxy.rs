@@ -30,7 +30,7 @@ pub fn start() -> Result<(String, String)> {
         for stream in listener.incoming().flatten() {
             let tls = Arc::clone(&tls);
             thread::spawn(move || {
-                serve(tls, stream).unwrap_or_else(|error| eprintln!("S3 proxy: {error:#}"))
+                serve(tls, stream).unwrap_or_else(|error| eprintln!("S3 proxy: {error:#}"));
             });
         }
     });

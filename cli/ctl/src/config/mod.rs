@@ -89,7 +89,7 @@ impl Command {
             Self::DeleteContext { name } => {
                 let path = require_context(&name)?;
                 update_contexts(path, |contexts, _| {
-                    contexts.retain(|entry| entry["name"] != name)
+                    contexts.retain(|entry| entry["name"] != name);
                 })?;
                 if files.current() == Some(name.as_str()) {
                     output::stderr_line(

@@ -57,7 +57,7 @@ impl Related {
                 related.pods = list(session, &PODS, namespace, &selector(), "").await?;
             }
             ("v1", "PersistentVolumeClaim") => {
-                related.pods = list(session, &PODS, namespace, "", "").await?
+                related.pods = list(session, &PODS, namespace, "", "").await?;
             }
             ("v1", "Service") => {
                 let labels = format!("kubernetes.io/service-name={name}");

@@ -189,7 +189,7 @@ pub fn claim(document: &mut Document, claim: &Value, related: &Related) {
     match &meta["deletionTimestamp"] {
         Value::Null => document.value(0, "Status", &claim["status"]["phase"]),
         deleted => {
-            document.field(0, "Status", format!("Terminating (lasts {})", document.age(deleted)))
+            document.field(0, "Status", format!("Terminating (lasts {})", document.age(deleted)));
         }
     }
     document.value(0, "Volume", &spec["volumeName"]);

@@ -194,7 +194,7 @@ impl Get<'_> {
         while let Some((target, result)) = results.next().await {
             match (result, tables.last_mut()) {
                 (Ok(table), Some((previous, merged))) if previous.resource == target.resource => {
-                    merged.rows.extend(table.rows)
+                    merged.rows.extend(table.rows);
                 }
                 (Ok(table), _) => tables.push((target, table)),
                 (Err(error), _) => errors.push(error),

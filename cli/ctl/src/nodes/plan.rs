@@ -73,7 +73,7 @@ impl Policy {
             }
             match action {
                 PodAction::Evict(Some(reason)) | PodAction::Skip(Some(reason)) => {
-                    warnings.entry(reason).or_default().push(name)
+                    warnings.entry(reason).or_default().push(name);
                 }
                 PodAction::Block(reason) => errors.entry(reason).or_default().push(name),
                 PodAction::Evict(None) | PodAction::Skip(None) => {}

@@ -56,7 +56,7 @@ fn service_port(service: &Value, pod: &Value, port: &Value) -> Result<(u16, u16)
         .collect();
     match port.as_str() {
         Some(port) => {
-            ensure!(!matching.is_empty(), "Service '{name}' does not have a named port '{port}'")
+            ensure!(!matching.is_empty(), "Service '{name}' does not have a named port '{port}'");
         }
         None => ensure!(!matching.is_empty(), "Service {name} does not have a service port {port}"),
     }
@@ -130,10 +130,10 @@ mod tests {
         ] {
             match (resolve(argument, &pod, service), expected) {
                 (Ok(mapping), Ok((local, remote))) => {
-                    assert_eq!(mapping, Mapping { local, remote })
+                    assert_eq!(mapping, Mapping { local, remote });
                 }
                 (Err(error), Err(part)) => {
-                    assert!(error.to_string().contains(part), "{argument}: {error}")
+                    assert!(error.to_string().contains(part), "{argument}: {error}");
                 }
                 (result, _) => panic!("{argument}: {result:?}"),
             }

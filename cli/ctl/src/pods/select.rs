@@ -102,7 +102,7 @@ pub fn container(pod: &Value, requested: Option<&str>) -> Result<(String, Vec<St
         }
         (Some(name), _) => bail!("container {name} is not valid for pod {pod_name}"),
         (None, Some(name)) => {
-            notes.push(format!("Default container name {name:?} not found in pod {pod_name}"))
+            notes.push(format!("Default container name {name:?} not found in pod {pod_name}"));
         }
         (None, None) => {}
     }

@@ -243,7 +243,7 @@ impl OptionsBuilder<'_> {
                 "service-account-signing-key-file",
                 "it signs ServiceAccount tokens",
             )?;
-            return Some(Signing::Local { key, verification_keys: verification_keys });
+            return Some(Signing::Local { key, verification_keys });
         }
         if !verification_keys.is_empty() || self.settings.is_set("service-account-signing-key-file")
         {

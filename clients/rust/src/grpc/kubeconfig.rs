@@ -119,7 +119,7 @@ fn normalize(value: &mut Value) {
             for (name, field) in fields {
                 match field {
                     Value::String(data) if name.ends_with("-data") => {
-                        data.retain(|character| !character.is_whitespace())
+                        data.retain(|character| !character.is_whitespace());
                     }
                     other => normalize(other),
                 }

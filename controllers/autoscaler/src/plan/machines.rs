@@ -48,7 +48,7 @@ impl Pass<'_> {
             // out.
             if !failed.is_empty() {
                 failed.into_iter().for_each(|machine| {
-                    machine.enter(deleting_phase(RemovalReason::FailedToStart), now)
+                    machine.enter(deleting_phase(RemovalReason::FailedToStart), now);
                 });
                 self.fail_scale_up(
                     group,

@@ -184,7 +184,7 @@ impl World {
         for action in plan.actions {
             match action {
                 Action::Create { machines, .. } => {
-                    described.push(format!("create {}", machines.join("+")))
+                    described.push(format!("create {}", machines.join("+")));
                 }
                 Action::Delete { removal, .. } => {
                     described.push(format!(
@@ -198,7 +198,7 @@ impl World {
                 Action::Restore { node, .. } => described.push(format!("restore {node}")),
                 Action::Evict(pod) => described.push(format!("evict {}", pod.metadata.name)),
                 Action::Event { reason, message, .. } => {
-                    self.events.push(format!("{reason}: {message}"))
+                    self.events.push(format!("{reason}: {message}"));
                 }
                 Action::Count(_) => {}
             }

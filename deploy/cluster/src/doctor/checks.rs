@@ -54,7 +54,7 @@ pub(super) fn run_checks(options: &Options, facts: &Facts) -> Vec<Finding> {
     );
     match &facts.firewalld {
         Some(firewalld) => {
-            add("firewalld", "admits the cluster's ports and pods", firewalld.check(options))
+            add("firewalld", "admits the cluster's ports and pods", firewalld.check(options));
         }
         None => add("firewalld", "not running", Vec::new()),
     }

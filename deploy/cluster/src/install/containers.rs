@@ -104,7 +104,7 @@ pub(super) async fn terminate(layout: &Layout, shutdown: &Shutdown) -> Result<()
         (Runtime::Cri(_), Err(error)) => return Err(error.context(context())),
         (Runtime::Cri(cri), Ok(())) => remove_cri_pods(layout, cri).await.with_context(context)?,
         (Runtime::Embedded(_), Err(error)) => {
-            (shutdown.progress)(&format!("Ignoring an error: {error:#}"))
+            (shutdown.progress)(&format!("Ignoring an error: {error:#}"));
         }
         (Runtime::Embedded(_), Ok(())) => {}
     }

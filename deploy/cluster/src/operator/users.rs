@@ -126,7 +126,7 @@ fn signing_request(key: &KeyPair, user: &str, groups: &[String]) -> Result<Strin
             });
             info.next().write_der(&key.subject_public_key_info());
             info.next().write_tagged_implicit(yasna::Tag::context(0), |attributes| {
-                attributes.write_set_of(|_| {})
+                attributes.write_set_of(|_| {});
             });
         });
     });
@@ -135,7 +135,7 @@ fn signing_request(key: &KeyPair, user: &str, groups: &[String]) -> Result<Strin
         writer.write_sequence(|request| {
             request.next().write_der(&info);
             request.next().write_sequence(|algorithm| {
-                algorithm.next().write_oid(&ObjectIdentifier::from_slice(&ECDSA_WITH_SHA256))
+                algorithm.next().write_oid(&ObjectIdentifier::from_slice(&ECDSA_WITH_SHA256));
             });
             request.next().write_bitvec_bytes(&signature, signature.len() * 8);
         });

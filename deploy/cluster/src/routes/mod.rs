@@ -186,7 +186,7 @@ impl Routes {
         let result = attempt.await;
         match &result {
             Err(status) if status.code == 403 => {
-                tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message)
+                tracing::warn!(%peer, path = %call.info.path, "denied: {}", status.message);
             }
             _ => self.rate_limit.lock().refund(peer),
         }

@@ -73,7 +73,7 @@ impl Routes {
         loop {
             match self.context.store.member_change(Change::Remove(id)).await {
                 Err(Error::Unhealthy) if Instant::now() < deadline => {
-                    sleep_with_jitter(RETRY_INTERVAL).await
+                    sleep_with_jitter(RETRY_INTERVAL).await;
                 }
                 result => return result,
             }

@@ -114,7 +114,7 @@ pub async fn observe(target: &Target<'_>) -> Result<Observation> {
     match get(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await {
         Ok(members) => observed.members = members,
         Err(error) if status_code(&error).is_none() => {
-            observed.url_error = Some(format!("{error:#}"))
+            observed.url_error = Some(format!("{error:#}"));
         }
         // Servers that were configured with explicit certificate flags do not serve the
         // `/kontiki/v1/` routes, so fall back to `/readyz`.

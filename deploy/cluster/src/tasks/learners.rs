@@ -43,7 +43,7 @@ pub async fn run(context: Arc<ServerContext>) {
                         name = %learner.name,
                         id = format!("{:x}", learner.id),
                         "{outcome}",
-                    )
+                    );
                 }
                 Err(error) => tracing::debug!(name = %learner.name, %error, "the learner stays"),
             }

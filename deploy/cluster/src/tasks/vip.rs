@@ -97,7 +97,7 @@ async fn watch_holder(
     loop {
         match vip_holder::probe(&context.server, vip).await {
             Holder::Absent | Holder::ThisCluster => {
-                *last_available_at.lock() = Some(Instant::now())
+                *last_available_at.lock() = Some(Instant::now());
             }
             Holder::OtherCluster => *last_available_at.lock() = None,
             Holder::Unidentified => {}

@@ -135,7 +135,7 @@ pub(super) async fn listen(
                                 address = %public,
                                 %error,
                                 "cannot listen for the ingress",
-                            )
+                            );
                         }
                     }
                 }

@@ -56,10 +56,10 @@ impl LoadBalancerRange {
         for (key, service) in services {
             match (is_managed(service), service.status.load_balancer.ingress.is_empty()) {
                 (true, true) => {
-                    plan.extend(free.next().map(|address| (key.clone(), Some(address))))
+                    plan.extend(free.next().map(|address| (key.clone(), Some(address))));
                 }
                 (false, false) if self.assigned_addresses(service).next().is_some() => {
-                    plan.push((key.clone(), None))
+                    plan.push((key.clone(), None));
                 }
                 _ => {}
             }

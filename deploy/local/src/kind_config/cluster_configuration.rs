@@ -28,13 +28,13 @@ pub fn translate(
         let value = yaml::text(value);
         match name {
             "podSubnet" | "serviceSubnet" => {
-                networking::set_subnet(&field, &value, cluster, report)
+                networking::set_subnet(&field, &value, cluster, report);
             }
             "dnsDomain" if names::dns_subdomain(&value).is_empty() => {
-                cluster.settings.dns_domain = value
+                cluster.settings.dns_domain = value;
             }
             "dnsDomain" => {
-                report.reject(&format!("{field} {value:?}"), "use a lower-case DNS domain")
+                report.reject(&format!("{field} {value:?}"), "use a lower-case DNS domain");
             }
             _ => report.reject_unknown(&field),
         }
@@ -44,10 +44,10 @@ pub fn translate(
         match name {
             "networking" => {}
             "apiServer" | "controllerManager" | "scheduler" => {
-                translate_component(name, value, nodes, cluster, report)
+                translate_component(name, value, nodes, cluster, report);
             }
             "etcd" if yaml::is_empty(&value["external"]) => {
-                report.ignore(&field, "the store is built into the servers")
+                report.ignore(&field, "the store is built into the servers");
             }
             "etcd" => {
                 report.reject(
@@ -64,7 +64,7 @@ pub fn translate(
                 );
             }
             "dns" | "proxy" | "imageRepository" | "kubernetesVersion" => {
-                report.ignore(&field, NO_IMAGES_REASON)
+                report.ignore(&field, NO_IMAGES_REASON);
             }
             "controlPlaneEndpoint" => {
                 let endpoint = yaml::text(value);
@@ -78,7 +78,7 @@ pub fn translate(
             | "encryptionAlgorithm"
             | "certificateValidityPeriod"
             | "caCertificateValidityPeriod" => {
-                report.ignore(&field, "the cluster is not set up by kubeadm")
+                report.ignore(&field, "the cluster is not set up by kubeadm");
             }
             "apiServerExtraArgs"
             | "controllerManagerExtraArgs"
@@ -126,10 +126,10 @@ fn translate_component(
             // the paths in flags.
             "extraVolumes" => {}
             "timeoutForControlPlane" => {
-                report.ignore(&field, "the cluster is not set up by kubeadm")
+                report.ignore(&field, "the cluster is not set up by kubeadm");
             }
             "extraEnvs" => {
-                report.reject(&field, "remove it; servers inherit the environment of `kontiki up`")
+                report.reject(&field, "remove it; servers inherit the environment of `kontiki up`");
             }
             _ => report.reject_unknown(&field),
         }
@@ -165,7 +165,7 @@ pub fn translate_kube_proxy(document: &Value, report: &mut Report) {
                 report.ignore(&field, "the built-in Service proxy has no such setting");
             }
             "nodePortAddresses" => {
-                report.reject(&field, "node ports are open on the node's addresses; remove it")
+                report.reject(&field, "node ports are open on the node's addresses; remove it");
             }
             _ => report.reject_unknown(&field),
         }

@@ -41,7 +41,7 @@ pub fn translate(file: &File, report: &mut Report) -> Containerd {
         match toml::from_str::<Value>(text) {
             Ok(patch) => json_patch::merge(&mut config, &patch),
             Err(error) => {
-                report.reject(&format!("{FIELD}[{index}]"), format_toml_error(text, &error))
+                report.reject(&format!("{FIELD}[{index}]"), format_toml_error(text, &error));
             }
         }
     }
@@ -233,7 +233,7 @@ fn check_runtimes(field: &str, table: &Value, report: &mut Report) {
         let field = format!("{field}.{name}");
         match name {
             "default_runtime_name" if value != "runc" && value != "crun" => {
-                report.reject(&field, ONE_RUNTIME_REASON)
+                report.reject(&field, ONE_RUNTIME_REASON);
             }
             "runtimes" => {
                 for (handler, _) in report.fields(&field, value) {

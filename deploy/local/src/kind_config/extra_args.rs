@@ -184,10 +184,10 @@ fn translate_api_server_flag(
     let Flag { field, name, value } = flag;
     match *name {
         "runtime-config" => {
-            features::check_runtime_config(field, &features::parse_flag_map(value), report)
+            features::check_runtime_config(field, &features::parse_flag_map(value), report);
         }
         "service-account-issuer" | "api-audiences" | "service-account-api-audiences" => {
-            check_issuer(flag, settings, report)
+            check_issuer(flag, settings, report);
         }
         // Ignore kubeadm's default ServiceAccount key pair. The cluster uses its own key pair
         // instead.

@@ -72,7 +72,7 @@ pub fn check_gates(field: &str, gates: &Value, report: &mut Report) {
         }) {
             Some(default) if default == enabled => {}
             _ if gate == "KubeletInUserNamespace" => {
-                report.ignore(&field, "nodes do not run in a user namespace")
+                report.ignore(&field, "nodes do not run in a user namespace");
             }
             Some(default) => {
                 let state = if default { "on" } else { "off" };

@@ -106,7 +106,7 @@ pub fn translate_flag(
             ("authorization-mode", _) => report
                 .ignore(field, "the kubelet always authorizes requests through the API server"),
             ("v" | "vmodule" | "logging-format" | "housekeeping-interval", _) => {
-                report.ignore(field, FIXED_SETTINGS_REASON)
+                report.ignore(field, FIXED_SETTINGS_REASON);
             }
             ("container-runtime-endpoint" | "pod-infra-container-image", _) => {
                 report.ignore(field, "`kontiki up --runtime` chooses the runtime");
@@ -178,7 +178,7 @@ pub fn translate(
                 );
             }
             "resolvConf" => {
-                report.ignore(&field, "the node's resolv.conf is generated from the host's")
+                report.ignore(&field, "the node's resolv.conf is generated from the host's");
             }
             _ => match ignore_reason(name)
                 .filter(|_| check(&Map::from_iter([(name.to_owned(), value.clone())])).is_err())

@@ -65,7 +65,7 @@ impl Documents {
             let field = format!("{prefix}kubeadmConfigPatches[{index}]");
             match yaml::documents(text) {
                 Ok(patches) => {
-                    patches.into_iter().for_each(|patch| self.merge(&field, patch, report))
+                    patches.into_iter().for_each(|patch| self.merge(&field, patch, report));
                 }
                 Err(error) => report.reject(&field, format!("invalid YAML: {error}")),
             }

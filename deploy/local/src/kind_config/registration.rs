@@ -25,7 +25,7 @@ pub fn translate(
         let field = format!("{kind} {name}");
         match name {
             "nodeRegistration" => {
-                translate_node_registration(&field, value, extras, configuration, report)
+                translate_node_registration(&field, value, extras, configuration, report);
             }
             "skipPhases" => translate_skip_phases(&field, value, extras, settings, report),
             "localAPIEndpoint"
@@ -77,7 +77,7 @@ fn translate_node_registration(
                 }
             }
             "criSocket" | "ignorePreflightErrors" | "imagePullPolicy" | "imagePullSerial" => {
-                report.ignore(&field, NO_KUBEADM_REASON)
+                report.ignore(&field, NO_KUBEADM_REASON);
             }
             "name" => report.reject(
                 &field,
@@ -150,7 +150,7 @@ fn translate_skip_phases(
         let field = format!("{field} {phase}");
         match phase.as_str() {
             "mark-control-plane" | "control-plane-join/mark-control-plane" => {
-                extras.schedulable = true
+                extras.schedulable = true;
             }
             "preflight" | "show-join-command" | "upload-certs" | "bootstrap-token" => {}
             "addon/kube-proxy" => settings.disable_service_proxy = true,

@@ -183,7 +183,7 @@ impl Directory<'_> {
                     can_pull = report
                         .items(&field, value)
                         .into_iter()
-                        .any(|capability| capability == "pull")
+                        .any(|capability| capability == "pull");
                 }
                 "override_path" => has_full_path = report.boolean(&field, value),
                 "skip_verify" => {

@@ -97,7 +97,10 @@ impl Connection {
             match connect(&self.kubeconfig) {
                 Ok(transport) => *self.transport.recent().lock() = transport,
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "cannot read the kubeconfig again")
+                    tracing::warn!(
+                        error = format!("{error:#}"),
+                        "cannot read the kubeconfig again"
+                    );
                 }
             }
         }

@@ -73,7 +73,7 @@ fn concurrent_pulls_unpack_a_layer_once() {
     std::thread::scope(|scope| {
         for pull in &pulls {
             let counted = compression::observe(&layer[..], |bytes| {
-                _ = read.fetch_add(bytes.len(), Ordering::Relaxed)
+                _ = read.fetch_add(bytes.len(), Ordering::Relaxed);
             });
             scope.spawn(|| pull.unpack_stream(&digest(&layer), counted).unwrap());
         }

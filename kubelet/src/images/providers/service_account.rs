@@ -21,7 +21,6 @@ pub struct ServiceAccountMetadata {
 #[async_trait]
 pub trait ServiceAccountSource: Send + Sync {
     /// Fetches the pod's ServiceAccount.
-
     async fn service_account(&self) -> Result<ServiceAccountMetadata>;
     /// Requests a ServiceAccount token for `audience`.
     async fn token(&self, audience: &str) -> Result<String>;

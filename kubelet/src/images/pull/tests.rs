@@ -67,7 +67,7 @@ async fn failed_pull_leaves_no_files() {
     let mut incomplete = Image::new(&["a", "b"]);
     incomplete.files.remove(&incomplete.layers[1]);
     let oversized = Image::with_manifest_edit(&["a", "b"], |manifest| {
-        manifest["layers"][1]["size"] = 10.into()
+        manifest["layers"][1]["size"] = 10.into();
     });
     for (image, message) in
         [(incomplete, "not found"), (oversized, "has more than the 10 bytes of its manifest")]

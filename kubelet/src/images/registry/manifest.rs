@@ -85,7 +85,7 @@ impl Registry<'_> {
                     return Ok(Manifest { config, layers: layers.unwrap_or_default(), digests });
                 }
                 Document { manifests: Some(entries), .. } => {
-                    reference = select(&entries)?.digest.clone()
+                    reference = select(&entries)?.digest.clone();
                 }
                 Document { schema_version: Some(1), .. } => {
                     return Err(invalid(

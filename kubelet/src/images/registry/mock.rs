@@ -100,7 +100,7 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server =
             Self { host: listener.local_addr().unwrap().to_string(), calls: Arc::default() };
-        let calls: _ = Arc::clone(&server.calls);
+        let calls = Arc::clone(&server.calls);
         let handler: Arc<Handler> = Arc::new(handler);
         let tls = tls.map(|config| TlsAcceptor::from(Arc::new(config)));
         tokio::spawn(async move {

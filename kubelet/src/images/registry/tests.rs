@@ -219,7 +219,7 @@ async fn blobs_may_be_named_by_sha512() {
     for (hashed, succeeds) in [(layer.as_slice(), true), (b"other", false)] {
         let digest = format!("sha512:{}", hex::encode(Sha512::digest(hashed)));
         let mut image = Image::with_manifest_edit(&["a"], |manifest| {
-            manifest["layers"][0]["digest"] = digest.clone().into()
+            manifest["layers"][0]["digest"] = digest.clone().into();
         });
         image.files.insert(digest, layer.clone());
         let server = image.serve(|_, reply| reply).await;

@@ -69,7 +69,7 @@ impl Verifier {
             let certificates = [system.certs, self.configured.clone()].concat();
             let mut store = RootCertStore::empty();
             store.add_parsable_certificates(certificates.iter().cloned());
-            TrustedCas { certificates: certificates, store }
+            TrustedCas { certificates, store }
         })
     }
 }

@@ -93,7 +93,7 @@ impl Manager {
                     );
                 }
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot read a CNI attachment")
+                    tracing::warn!(path = %path.display(), %error, "cannot read a CNI attachment");
                 }
             }
         }

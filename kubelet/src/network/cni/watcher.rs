@@ -130,7 +130,7 @@ impl Watcher {
                 }
             }
             Err(reason) => {
-                tracing::warn!(reason = reason.to_string(), "the pod network is not ready")
+                tracing::warn!(reason = reason.to_string(), "the pod network is not ready");
             }
         }
         *self.state.lock() = state;

@@ -124,7 +124,7 @@ fn find(directories: &[&Path], names: &[String]) -> Result<Edits> {
                         file = %file.display(),
                         error = format!("{error:#}"),
                         "cannot load a CDI spec",
-                    )
+                    );
                 }
             }
         }

@@ -193,7 +193,7 @@ impl Embedded {
         let writable = self.prepare_writable(record, &sandbox.pod_uid)?;
         match &user_namespace {
             _ if sandbox.runs_processes => {
-                process::mount_root(options, sandbox, &config, &writable, &root)?
+                process::mount_root(options, sandbox, &config, &writable, &root)?;
             }
             Some(user_namespace) => user_namespace.mount_overlay(&layers, &writable, &root)?,
             None => rootfs::mount_overlay(&layers, &writable, &root, 0)?,

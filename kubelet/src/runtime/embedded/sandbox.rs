@@ -402,7 +402,7 @@ impl Embedded {
                     Ok(()) => continue,
                     // Cleanup is retried later, at the latest when the pod is removed.
                     Err(error) => {
-                        tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet")
+                        tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet");
                     }
                 }
             }

@@ -87,7 +87,7 @@ fn environment(
         match environment.iter_mut().find(|existing| existing.starts_with(&name)) {
             // A name without `=` unsets the variable.
             _ if !entry.contains('=') => {
-                environment.retain(|existing| !existing.starts_with(&name))
+                environment.retain(|existing| !existing.starts_with(&name));
             }
             Some(existing) => *existing = entry,
             None => environment.push(entry),

@@ -137,7 +137,7 @@ mod tests {
     #[test]
     fn allocated_id_ranges_do_not_overlap() {
         let check = |in_use: &[u32], random_offset, wanted| {
-            assert_eq!(find_free_range(&in_use.iter().copied().collect(), random_offset), wanted)
+            assert_eq!(find_free_range(&in_use.iter().copied().collect(), random_offset), wanted);
         };
         check(&[], 0, Some(65_536));
         check(&[], 2, Some(196_608));

@@ -50,7 +50,7 @@ pub fn create(
         match source.symlink_metadata() {
             _ if volume.exists() => {}
             Ok(metadata) if metadata.is_dir() => {
-                tree::duplicate(&source, &volume, FileStrategy::Copy)?
+                tree::duplicate(&source, &volume, FileStrategy::Copy)?;
             }
             Ok(_) => bail!("it is not a directory in the image"),
             Err(_) => {

@@ -104,10 +104,10 @@ pub fn serve(target: Target, query: &Query, mut request: Request<RequestBody>) -
         match transport {
             Transport::Spdy => forward(target, spdy::serve(upgraded)).await,
             Transport::Tunnel => {
-                forward(target, spdy::serve(websocket::tunnel(upgraded).await)).await
+                forward(target, spdy::serve(websocket::tunnel(upgraded).await)).await;
             }
             Transport::Channels(protocol, ports) => {
-                port_channels::forward(target, upgraded, protocol, ports).await
+                port_channels::forward(target, upgraded, protocol, ports).await;
             }
         }
     });

@@ -316,7 +316,7 @@ impl<'a> At<'a> {
     pub fn int_or_percent(&self, errors: &mut Errors) {
         match self.value {
             Value::String(text) if parse_percent(text).is_none() => {
-                self.invalid(INVALID_PERCENT, errors)
+                self.invalid(INVALID_PERCENT, errors);
             }
             _ => self.not_negative(errors),
         }

@@ -78,13 +78,13 @@ fn accept(
     match conflicts.as_slice() {
         [] => names.short_names.clone_from(&requested.short_names),
         [message] => {
-            conflict = Some(Conflict { reason: "ShortNamesConflict", message: message.clone() })
+            conflict = Some(Conflict { reason: "ShortNamesConflict", message: message.clone() });
         }
         many => {
             conflict = Some(Conflict {
                 reason: "ShortNamesConflict",
                 message: format!("[{}]", many.join(", ")),
-            })
+            });
         }
     }
     conflict = accept_name(&requested.kind, &mut names.kind, &used_names.kinds, "KindConflict")
@@ -108,7 +108,7 @@ pub fn reconcile(object: &Value, used_names: &UsedNames, now: Timestamp) -> Valu
     let (names, conflict) = accept(&Names::parse(&object["spec"]["names"]), &accepted, used_names);
     match &conflict {
         Some(Conflict { reason, message }) => {
-            set_condition(&mut updated, "NamesAccepted", "False", reason, message, now)
+            set_condition(&mut updated, "NamesAccepted", "False", reason, message, now);
         }
         None => set_condition(
             &mut updated,
@@ -143,7 +143,7 @@ pub fn reconcile(object: &Value, used_names: &UsedNames, now: Timestamp) -> Valu
     updated["status"]["acceptedNames"] = names.to_value();
     match structural::condition_message(&object["spec"]) {
         Some(message) => {
-            set_condition(&mut updated, "NonStructuralSchema", "True", "Violations", &message, now)
+            set_condition(&mut updated, "NonStructuralSchema", "True", "Violations", &message, now);
         }
         None => {
             if let Some(conditions) = updated["status"]["conditions"].as_array_mut() {

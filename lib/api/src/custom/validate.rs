@@ -197,7 +197,7 @@ fn check_object(
         match (schema.properties.get(name), &schema.additional) {
             (Some(field), _) => result.merge(check(value, old, field, &Path::Field(path, name))),
             (None, Additional::Schema(values)) => {
-                result.merge(check(value, old, values, &Path::Field(path, name)))
+                result.merge(check(value, old, values, &Path::Field(path, name)));
             }
             (None, Additional::Unset | Additional::Any(_)) => {}
         }

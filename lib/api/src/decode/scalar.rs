@@ -102,7 +102,7 @@ fn illegal_byte_offset(text: &[u8]) -> usize {
         match character {
             b'\r' | b'\n' => {}
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'+' | b'/' => {
-                group_length = (group_length + 1) % 4
+                group_length = (group_length + 1) % 4;
             }
             b'=' if group_length >= 2 => {
                 offset += 1;

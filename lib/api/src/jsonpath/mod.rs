@@ -87,7 +87,7 @@ impl Evaluator {
             match node {
                 Node::Text(text) => chunks.push(Chunk::Text(text)),
                 Node::Expression(path) => {
-                    chunks.push(Chunk::Values(self.path(path, vec![current])?))
+                    chunks.push(Chunk::Values(self.path(path, vec![current])?));
                 }
                 Node::Range(path, body) => {
                     for item in self.path(path, vec![current])? {

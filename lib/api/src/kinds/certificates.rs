@@ -241,7 +241,7 @@ fn check_dns_labels(at: &At<'_>, part: &str, rule: fn(&str) -> Vec<String>, erro
     let mut labels = part.split('.').map(|label| (label, rule(label)));
     let Some((label, reasons)) = labels.find(|(_, reasons)| !reasons.is_empty()) else { return };
     let report = |reason| {
-        at.invalid_value(&json!(part), format!("validating label {label:?}: {reason}"), errors)
+        at.invalid_value(&json!(part), format!("validating label {label:?}: {reason}"), errors);
     };
     reasons.into_iter().for_each(report);
 }

@@ -32,10 +32,10 @@ pub(super) static POD_GROUP: Kind = Kind {
         check_policy(&spec, errors);
     },
     validate_update: |new, old, errors| {
-        check_immutable(["spec.podGroupTemplateRef", "spec.schedulingPolicy"], new, old, errors)
+        check_immutable(["spec.podGroupTemplateRef", "spec.schedulingPolicy"], new, old, errors);
     },
     validate_status: |new, _old, errors| {
-        status::check_conditions(&At::root(new).get("status.conditions"), errors)
+        status::check_conditions(&At::root(new).get("status.conditions"), errors);
     },
     columns: &[
         NAME,
@@ -82,7 +82,7 @@ pub(super) static WORKLOAD: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        check_immutable(["spec.controllerRef", "spec.podGroupTemplates"], new, old, errors)
+        check_immutable(["spec.controllerRef", "spec.podGroupTemplates"], new, old, errors);
     },
     ..Kind::NEW
 };
@@ -143,10 +143,10 @@ pub(super) fn check_job(job: &At<'_>, old: &Value, errors: &mut Errors) {
     match parse_job_min_count(gang_annotation.text()) {
         None => gang_annotation.invalid("must be true, false or a positive number of pods", errors),
         Some(minimum) if minimum > parallelism && gang_annotation.text() != "true" => {
-            gang_annotation.invalid("must not exceed parallelism", errors)
+            gang_annotation.invalid("must not exceed parallelism", errors);
         }
         _ if !gates::gang_scheduling() => {
-            gang_annotation.forbidden("requires servers with --enable-gang-scheduling", errors)
+            gang_annotation.forbidden("requires servers with --enable-gang-scheduling", errors);
         }
         _ if job.get("spec.template.spec.schedulingGroup").is_set() => {
             gang_annotation

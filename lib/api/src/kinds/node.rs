@@ -234,7 +234,7 @@ fn check_features(object: &Value, errors: &mut Errors) {
         match features.get(index + 1) {
             Some(next) if next.text() == name => next.duplicate(errors),
             Some(next) if next.text() < name => {
-                next.invalid("list must be sorted alphabetically", errors)
+                next.invalid("list must be sorted alphabetically", errors);
             }
             _ => {}
         }

@@ -40,7 +40,7 @@ pub static RUNTIME_CLASS: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        At::root(new).get("handler").immutable(&At::root(old).get("handler"), errors)
+        At::root(new).get("handler").immutable(&At::root(old).get("handler"), errors);
     },
     columns: &[
         NAME,

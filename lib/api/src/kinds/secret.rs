@@ -51,7 +51,7 @@ fn check_type(secret: &Value, errors: &mut Vec<FieldError>) {
         }
         "kubernetes.io/dockercfg" if lacks(".dockercfg") => require(".dockercfg"),
         "kubernetes.io/dockerconfigjson" if lacks(".dockerconfigjson") => {
-            require(".dockerconfigjson")
+            require(".dockerconfigjson");
         }
         "kubernetes.io/dockercfg" => check_json(secret, ".dockercfg", errors),
         "kubernetes.io/dockerconfigjson" => check_json(secret, ".dockerconfigjson", errors),

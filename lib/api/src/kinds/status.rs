@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn replica_counts_cannot_exceed_total_replicas() {
         let check = |status: &At<'_>, errors: &mut Errors| {
-            check_replicas(status, &["replicas"], &["readyReplicas"], errors)
+            check_replicas(status, &["replicas"], &["readyReplicas"], errors);
         };
         assert_eq!(
             texts(&json!({"replicas": 2, "readyReplicas": 2, "availableReplicas": 1}), check),

@@ -22,7 +22,7 @@ pub fn check(client_config: &At<'_>, errors: &mut Errors) {
     let service = client_config.get("service");
     match (url.is_set(), service.is_set()) {
         (false, false) | (true, true) => {
-            client_config.required("exactly one of url or service is required", errors)
+            client_config.required("exactly one of url or service is required", errors);
         }
         (true, false) => check_url(&url, errors),
         (false, true) => {

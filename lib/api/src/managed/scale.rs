@@ -49,7 +49,7 @@ pub fn from_scale(scale: &Value, object: &mut Value, path: &str, api_version: &s
                 }
                 None => {
                     entry.fields =
-                        std::mem::take(&mut entry.fields).difference(&single_field_set(path))
+                        std::mem::take(&mut entry.fields).difference(&single_field_set(path));
                 }
             }
         }

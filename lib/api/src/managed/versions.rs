@@ -56,7 +56,7 @@ pub(super) fn reconcile(versions: &dyn Versions, entries: &mut [Entry]) {
     }
     for entry in entries {
         versions.with_schema(&entry.api_version, &mut |object_schema| {
-            walk::collapse_atomic_fields(object_schema.node, &mut entry.fields)
+            walk::collapse_atomic_fields(object_schema.node, &mut entry.fields);
         });
     }
 }

@@ -163,11 +163,11 @@ fn check_into(node: Node<'_>, value: &Value, path: &mut String, errors: &mut Vec
             }
         }
         (Kind::Object(_), other) => {
-            push_error(errors, path, &format!("expected map, got &{{{}}}", go::print(other)))
+            push_error(errors, path, &format!("expected map, got &{{{}}}", go::print(other)));
         }
         (Kind::List(list), Value::Array(items)) => check_list(node, list, items, path, errors),
         (Kind::List(_), other) => {
-            push_error(errors, path, &format!("expected list, got &{{{}}}", go::print(other)))
+            push_error(errors, path, &format!("expected list, got &{{{}}}", go::print(other)));
         }
         (Kind::Scalar(scalar), other) => {
             if let Some(text) = scalar_error(scalar, other) {

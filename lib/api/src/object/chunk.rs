@@ -109,7 +109,7 @@ impl Chunk {
             match &chunk.0 {
                 Source::Bytes(bytes) => joined.extend_from_slice(bytes),
                 Source::Split(sections, version, portion) => {
-                    sections.write(&mut joined, *version, *portion, &SectionName::ALL)
+                    sections.write(&mut joined, *version, *portion, &SectionName::ALL);
                 }
             }
         }

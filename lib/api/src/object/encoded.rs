@@ -285,7 +285,7 @@ impl Encoded {
         match &self.json {
             Json::Contiguous(line) => out.extend_from_slice(&line[..self.len()]),
             Json::Split(sections) => {
-                sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL)
+                sections.write(out, self.resource_version, Portion::From(0), &SectionName::ALL);
             }
         }
     }
@@ -358,7 +358,6 @@ impl Encoded {
     /// Decodes everything except `managedFields`, whose many small maps are expensive to allocate.
     /// For read-only callers.
     #[must_use]
-
     pub fn value_without_owners(&self) -> Value {
         self.parts(Parts::AllBut("metadata.managedFields"))
     }

@@ -19,7 +19,6 @@ use super::{ObjectError, SectionName};
 /// Selects the fields to decode. A path is dot-separated, such as `spec.nodeName`, and applies to
 /// every item of a list, as in `spec.containers.name`.
 #[derive(Clone, Copy, Debug)]
-
 pub enum Parts<'a> {
     /// Only the fields at these paths, given as several lists.
     Only(&'a [&'a [&'a str]]),

@@ -120,7 +120,7 @@ impl Template {
                 Slot::ResourceVersion => out.extend_from_slice(version.as_bytes()),
                 Slot::Section(name) => match nested[name as usize] {
                     Some(section) => {
-                        section.template.write(out, 0, &section.strings, version, nested)
+                        section.template.write(out, 0, &section.strings, version, nested);
                     }
                     None => out.extend_from_slice(name.empty()),
                 },

@@ -41,10 +41,10 @@ pub fn validate_object_meta(
     match (namespaced, namespace.is_empty()) {
         (true, true) => errors.push(FieldError::required("metadata.namespace", "")),
         (true, false) => {
-            invalid(&mut errors, "metadata.namespace", namespace, names::dns_label(namespace))
+            invalid(&mut errors, "metadata.namespace", namespace, names::dns_label(namespace));
         }
         (false, false) => {
-            errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"))
+            errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"));
         }
         (false, true) => {}
     }
@@ -291,7 +291,7 @@ mod tests {
             })
         };
         let owners: Vec<Value> = (0..1000).map(owner).collect();
-        let mut errors: _ = Vec::new();
+        let mut errors = Vec::new();
         validate_maps(&json!({"metadata": {"ownerReferences": owners}}), &mut errors);
         assert_eq!(errors.len(), CONTROLLER_ERRORS_MAX);
     }

@@ -228,7 +228,7 @@ fn typed_parameter(
     let mut parameter = json!({ "name": name, "in": location, "description": description });
     match (openapi_version, type_) {
         (OpenApiVersion::V2, Value::Object(type_)) => {
-            parameter.as_object_mut().into_iter().for_each(|map| map.extend(type_.clone()))
+            parameter.as_object_mut().into_iter().for_each(|map| map.extend(type_.clone()));
         }
         (_, type_) => parameter["schema"] = type_,
     }

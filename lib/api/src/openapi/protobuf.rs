@@ -234,7 +234,7 @@ fn put_field(number: u32, encoding: Encoding, value: &Value, out: &mut Vec<u8>) 
         Encoding::RepeatedAny => items().for_each(|item| put_any(number, item, out)),
         Encoding::Message(descriptor) => put_message(number, descriptor, value, out),
         Encoding::RepeatedMessage(descriptor) => {
-            items().for_each(|item| put_message(number, descriptor, item, out))
+            items().for_each(|item| put_message(number, descriptor, item, out));
         }
         Encoding::Map(inner, descriptor) => {
             let mut pairs = Vec::new();

@@ -175,7 +175,7 @@ fn collect(
     match shape {
         Shape::Object(name) => pending.push(name),
         Shape::List(item) | Shape::Map(item) => {
-            collect(item, opaque_type, openapi_version, pending, schemas)
+            collect(item, opaque_type, openapi_version, pending, schemas);
         }
         Shape::Scalar(_) | Shape::Any => {
             if let Some((name, schema)) = opaque_schema(shape, opaque_type, openapi_version) {

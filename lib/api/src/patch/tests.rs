@@ -480,7 +480,7 @@ fn patch_cannot_change_kind_or_api_version() {
         match (found, expected) {
             (Ok(found), Ok(())) => assert_eq!(found, map, "{patch}"),
             (Err(status), Err(expected)) => {
-                assert!(status.message.contains(expected), "{}", status.message)
+                assert!(status.message.contains(expected), "{}", status.message);
             }
             (found, expected) => panic!("{patch}: {found:?}, not {expected:?}"),
         }

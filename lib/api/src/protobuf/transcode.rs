@@ -48,7 +48,7 @@ impl<'de> Visitor<'de> for MessageWriter<'_> {
         while let Some(Name(name)) = members.next_key()? {
             match self.type_.field(&name).map(|field| (field, field.protobuf_numbers.as_slice())) {
                 Some((field, [number])) => {
-                    members.next_value_seed(FieldWriter::field(self.bytes, *number, field))?
+                    members.next_value_seed(FieldWriter::field(self.bytes, *number, field))?;
                 }
                 Some((field, [_, ..])) => embedded.push((field, members.next_value()?)),
                 _ => drop(members.next_value::<IgnoredAny>()?),
@@ -97,7 +97,7 @@ impl<'b> FieldWriter<'b> {
             Scalar::String => put_bytes(bytes, number, text.as_bytes()),
             Scalar::Bytes => put_bytes(bytes, number, &STANDARD.decode(text).unwrap_or_default()),
             Scalar::Quantity => {
-                put_message(bytes, number, |bytes| put_bytes(bytes, 1, text.as_bytes()))
+                put_message(bytes, number, |bytes| put_bytes(bytes, 1, text.as_bytes()));
             }
             Scalar::Time | Scalar::MicroTime => {
                 if let Some((time, _)) = Instant::parse(text) {
@@ -116,13 +116,13 @@ impl<'b> FieldWriter<'b> {
         let integer = value.as_i64().unwrap_or_default();
         match self.shape {
             Shape::Scalar(Scalar::Int32 | Scalar::Int64) => {
-                put_number(self.bytes, self.number, integer)
+                put_number(self.bytes, self.number, integer);
             }
             Shape::Scalar(Scalar::IntOrString) => {
-                put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, integer))
+                put_message(self.bytes, self.number, |bytes| put_number(bytes, 2, integer));
             }
             Shape::Scalar(Scalar::Double) => {
-                put_double(self.bytes, self.number, value.as_f64().unwrap_or_default())
+                put_double(self.bytes, self.number, value.as_f64().unwrap_or_default());
             }
             Shape::Scalar(Scalar::Quantity) => self.put_string(&value.to_string()),
             _ => {}

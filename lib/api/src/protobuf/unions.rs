@@ -43,16 +43,16 @@ impl Union {
             match (self, number, wire) {
                 (Self::Bool, FIRST, WireValue::Number(number)) => flag = number != 0,
                 (Self::Bool, SECOND, WireValue::Bytes(bytes)) => {
-                    schema = Some(decode_schema(bytes, depth)?)
+                    schema = Some(decode_schema(bytes, depth)?);
                 }
                 (Self::Schemas | Self::Strings, FIRST, WireValue::Bytes(bytes)) => {
-                    schema = Some(decode_schema(bytes, depth)?)
+                    schema = Some(decode_schema(bytes, depth)?);
                 }
                 (Self::Schemas, SECOND, WireValue::Bytes(bytes)) => {
-                    list.push(decode_schema(bytes, depth)?)
+                    list.push(decode_schema(bytes, depth)?);
                 }
                 (Self::Strings, SECOND, WireValue::Bytes(bytes)) => {
-                    list.push(super::text(bytes)?.into())
+                    list.push(super::text(bytes)?.into());
                 }
                 _ => {}
             }
@@ -70,11 +70,11 @@ impl Union {
             (_, Value::Object(_)) => encode_schema(bytes, FIRST, value)?,
             (Self::Bool, flag) => wire::put_number(bytes, FIRST, (flag == true).into()),
             (Self::Schemas, list) => {
-                items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?
+                items(list).iter().try_for_each(|schema| encode_schema(bytes, SECOND, schema))?;
             }
             (Self::Strings, list) => {
                 items(list).iter().for_each(|text| {
-                    wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes())
+                    wire::put_bytes(bytes, SECOND, text.as_str().unwrap_or_default().as_bytes());
                 });
             }
         }

@@ -282,7 +282,7 @@ fn parse_field(
             Some(("map", value)) => field.map_type = value,
             Some(("n", value)) => {
                 field.protobuf_numbers =
-                    value.split('.').filter_map(|number| number.parse().ok()).collect()
+                    value.split('.').filter_map(|number| number.parse().ok()).collect();
             }
             Some(("pointer", _)) => field.is_pointer = true,
             Some(("enum", value)) => field.enum_list = value,

@@ -106,10 +106,10 @@ pub fn table_chunks<'a>(
                 );
             }
             IncludeObject::Object if resource.conversion.is_none() => {
-                chunks.push(Chunk::object(item, 0))
+                chunks.push(Chunk::object(item, 0));
             }
             IncludeObject::Object => {
-                chunks.push(Bytes::from(resource.to_served(item.value()).to_string()).into())
+                chunks.push(Bytes::from(resource.to_served(item.value()).to_string()).into());
             }
         }
     })
@@ -127,7 +127,7 @@ pub fn partial_chunks<'a>(
         r#"{{"kind":"{PARTIAL_OBJECT_METADATA_LIST}","apiVersion":"{group_version}","metadata":{metadata},"items":["#
     );
     join_items(head, items, |chunks, item| {
-        chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)]))
+        chunks.extend(partial.iter().cloned().chain([Chunk::metadata(item)]));
     })
 }
 

@@ -78,7 +78,7 @@ impl<'a> LiteralChecker<'a> {
                 }
             }
             Kind::Call { target, function, arguments } => {
-                self.check_call(expression.offset, target.as_deref(), function, arguments)
+                self.check_call(expression.offset, target.as_deref(), function, arguments);
             }
             _ => {}
         }

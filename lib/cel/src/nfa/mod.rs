@@ -226,7 +226,7 @@ impl Nfa {
                     (Instruction::Char(class), Some(character)) => {
                         if cache[class].offset != offset {
                             cache[class] = CachedMatch {
-                                offset: offset,
+                                offset,
                                 is_match: self.classes[class].contains(character),
                             };
                         }
@@ -302,7 +302,7 @@ impl Threads {
                 Instruction::Split(first, second) => self.stack.extend([second, first]),
                 Instruction::Jump(next) => self.stack.push(next),
                 Instruction::Assert(assertion) if assertion.holds(before, after) => {
-                    self.stack.push(pc + 1)
+                    self.stack.push(pc + 1);
                 }
                 Instruction::Assert(_) => {}
                 Instruction::Char(_) | Instruction::Match => self.active.push((pc, match_start)),

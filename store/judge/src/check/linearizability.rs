@@ -85,7 +85,7 @@ impl<'a> Search<'a> {
                     .chain(&operation.call.failure)
                     .any(is_write) =>
                 {
-                    indeterminate.push(operation)
+                    indeterminate.push(operation);
                 }
                 None => {}
             }

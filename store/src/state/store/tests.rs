@@ -66,9 +66,9 @@ fn revoking_lease_with_many_keys_does_not_block_other_tasks() {
     store.apply(&(0..=IN_PLACE_KEYS_MAX).map(put).collect::<Vec<_>>());
     let store = Arc::new(Mutex::new(store));
     let database = store.lock().state.as_ref().unwrap().database();
-    let ending = store.clone();
+    let ending = store;
     let end = move || {
-        drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]))
+        drop(ending.lock().apply(&[Operation::LeaseRevoke(LeaseRevoke { id: 1, granted: 0 })]));
     };
     assert!(lets_others_run(database.counts.lock(), end));
     assert_eq!(database.keys(), 0);

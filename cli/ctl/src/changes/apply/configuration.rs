@@ -22,7 +22,7 @@ pub fn annotate(manifest: &Value) -> Value {
         match character {
             // Go's JSON encoder escapes these characters.
             '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
-                recorded += &format!("\\u{:04x}", u32::from(character))
+                recorded += &format!("\\u{:04x}", u32::from(character));
             }
             _ => recorded.push(character),
         }

@@ -454,7 +454,7 @@ impl<'a> Writer<'a> {
         loop {
             match self.migrate_once(object.clone(), &mut live, options).await {
                 Err(error) if is_version_conflict(&error) && attempts < RETRIES_MAX => {
-                    requests::back_off(&mut attempts).await
+                    requests::back_off(&mut attempts).await;
                 }
                 result => return result,
             }

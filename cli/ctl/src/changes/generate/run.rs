@@ -137,7 +137,7 @@ impl Arguments {
             let options = api::DeleteOptions { uid: pod.uid().to_owned(), ..Default::default() };
             match requests::delete(session, &pod, options).await {
                 Ok(_) if !self.quiet => {
-                    drop(output::line(format_args!("pod {:?} deleted", pod.name())))
+                    drop(output::line(format_args!("pod {:?} deleted", pod.name())));
                 }
                 Err(error) if !error::is_not_found(&error) => {
                     return Err(error.context("the pod was not deleted"));

@@ -101,7 +101,7 @@ async fn wait_for_creation(session: &Session, target: &Target, deadline: Instant
             Err(error) if !error::is_not_found(&error) => return Err(error),
             _ if Instant::now() >= deadline => bail!("timed out waiting for the condition"),
             _ => {
-                tokio::time::sleep_until(deadline.min(Instant::now() + CREATE_POLL_INTERVAL)).await
+                tokio::time::sleep_until(deadline.min(Instant::now() + CREATE_POLL_INTERVAL)).await;
             }
         }
     }

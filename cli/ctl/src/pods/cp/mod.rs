@@ -154,7 +154,7 @@ impl Container<'_> {
             while let Some(response) = responses.try_next().await? {
                 match (response.message, &mut stdout) {
                     (Some(Message::Stdout(chunk)), Some(stdout)) => {
-                        stdout.write_all(&chunk).await?
+                        stdout.write_all(&chunk).await?;
                     }
                     (Some(Message::Stderr(chunk)), _) => stderr.write(chunk).await?,
                     (Some(Message::ExitCode(code)), _) => {

@@ -68,7 +68,7 @@ impl Emitter {
             Value::Number(number) => match number.as_f64() {
                 // kubectl converts through JSON, where a whole number has no fraction.
                 Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 9e18 => {
-                    self.push(&float.to_string())
+                    self.push(&float.to_string());
                 }
                 _ => self.push(&json::display_number(number)),
             },

@@ -100,7 +100,7 @@ fn servers_that_differ_without_a_majority_are_left_to_the_operator() {
 fn unreadable_state_is_unknown_and_not_healthy() {
     assert_eq!(check(|_, _| {}, &[]), Health::Healthy);
     let forbid = |observed: &mut Observation, _: &mut Objects| {
-        observed.read_errors.push(("pods", "forbidden".to_owned()))
+        observed.read_errors.push(("pods", "forbidden".to_owned()));
     };
     assert_eq!(check(forbid, &["cannot read the pods: forbidden"]), Health::Unknown);
 }

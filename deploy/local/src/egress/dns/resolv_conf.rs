@@ -30,7 +30,7 @@ impl ResolvConf {
         for mut fields in host_files::split_fields(text) {
             match fields.next() {
                 Some("nameserver") => {
-                    parsed.nameservers.extend(fields.next().and_then(parse_nameserver))
+                    parsed.nameservers.extend(fields.next().and_then(parse_nameserver));
                 }
                 Some("search" | "domain") => {
                     let domains = fields

@@ -98,7 +98,7 @@ impl Relay {
         loop {
             match socket.recv(&mut packet).await {
                 Ok(length) => {
-                    Syn::parse(&packet[..length]).into_iter().for_each(|syn| self.open(syn))
+                    Syn::parse(&packet[..length]).into_iter().for_each(|syn| self.open(syn));
                 }
                 Err(error) => back_off("capture a SYN", &error).await,
             }

@@ -124,7 +124,7 @@ impl Root<'_> {
                         mount = %layer.point.display(),
                         error = format!("{error:#}"),
                         "using a bind mount",
-                    )
+                    );
                 }
             }
         }

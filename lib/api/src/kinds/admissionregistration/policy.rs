@@ -94,7 +94,10 @@ pub static MUTATING_ADMISSION_POLICY: Kind = Kind {
                 let at = mutation.get(field);
                 match (mutation.get("patchType").text() == type_, at.is_set()) {
                     (true, false) => {
-                        at.required(&format!("must be specified when patchType is {type_}"), errors)
+                        at.required(
+                            &format!("must be specified when patchType is {type_}"),
+                            errors,
+                        );
                     }
                     (false, true) => {
                         let other = mutation.get("patchType").text();

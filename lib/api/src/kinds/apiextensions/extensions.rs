@@ -44,7 +44,7 @@ fn require_type(node: &SchemaNode<'_>, type_: &str, detail: &str, errors: &mut E
     match node.text("type") {
         "" => errors.push(FieldError::required(node.keyword_path("type"), detail)),
         other if other != type_ => {
-            errors.push(FieldError::invalid(node.keyword_path("type"), &other.into(), detail))
+            errors.push(FieldError::invalid(node.keyword_path("type"), &other.into(), detail));
         }
         _ => {}
     }
@@ -100,10 +100,10 @@ fn check_set_items(items: &At<'_>, errors: &mut Errors) {
     let map_type = items.get("x-kubernetes-map-type");
     match items.get("type").text() {
         "array" if list_type.is_set() && list_type.text() != "atomic" => {
-            list_type.invalid(detail, errors)
+            list_type.invalid(detail, errors);
         }
         "object" if map_type.text() != "atomic" => {
-            map_type.invalid_value(list_type.value, detail, errors)
+            map_type.invalid_value(list_type.value, detail, errors);
         }
         _ => {}
     }

@@ -21,7 +21,7 @@ pub static CONTROLLER_REVISION: Kind = Kind {
         }
     },
     validate_update: |new, old, errors| {
-        At::root(new).get("data").immutable(&At::root(old).get("data"), errors)
+        At::root(new).get("data").immutable(&At::root(old).get("data"), errors);
     },
     columns: &[
         NAME,

@@ -170,7 +170,7 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
             match (unavailable.is_zero_int_or_percent(), surge.is_zero_int_or_percent()) {
                 (true, true) => unavailable.required("cannot be 0 when maxSurge is 0", errors),
                 (false, false) => {
-                    surge.invalid("may not be set when maxUnavailable is non-zero", errors)
+                    surge.invalid("may not be set when maxUnavailable is non-zero", errors);
                 }
                 _ => {}
             }

@@ -40,7 +40,7 @@ pub static STATEFUL_SET: Kind = Kind {
     validate_name: names::dns_label,
     defaults: set_defaults,
     prepare_for_create: |object, _now| {
-        object["status"] = json!({"replicas": 0, "availableReplicas": 0})
+        object["status"] = json!({"replicas": 0, "availableReplicas": 0});
     },
     validate: check,
     validate_update: |new, old, errors| {
@@ -217,7 +217,7 @@ fn check_strategy(strategy: &At<'_>, errors: &mut Errors) {
     let rolling = strategy.get("rollingUpdate");
     match strategy.get("type").text() {
         "OnDelete" if rolling.is_set() => {
-            rolling.invalid("only allowed for updateStrategy 'RollingUpdate'", errors)
+            rolling.invalid("only allowed for updateStrategy 'RollingUpdate'", errors);
         }
         "OnDelete" => {}
         "RollingUpdate" => {

@@ -30,7 +30,7 @@ pub static HORIZONTAL_POD_AUTOSCALER_V1: Kind = Kind {
 pub static HORIZONTAL_POD_AUTOSCALER: Kind = Kind {
     defaults: set_defaults,
     prepare_for_create: |object, _now| {
-        object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null})
+        object["status"] = json!({"desiredReplicas": 0, "currentMetrics": null});
     },
     validate: |object, errors| check(object, &Value::Null, errors),
     validate_on_create_only: true,
@@ -159,7 +159,7 @@ fn check_scaling_rules(rules: &At<'_>, errors: &mut Errors) {
     let window = rules.get("stabilizationWindowSeconds");
     match window.number() {
         Some(number) if number < 0 => {
-            window.invalid("must be greater than or equal to zero", errors)
+            window.invalid("must be greater than or equal to zero", errors);
         }
         Some(number) if number > STABILIZATION_SECONDS_MAX => {
             window.invalid(

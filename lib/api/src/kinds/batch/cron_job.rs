@@ -134,7 +134,7 @@ fn check_schedule(object: &Value, allow_inline_time_zone: bool, errors: &mut Err
     }
     match at.text().contains("TZ") {
         true if !allow_inline_time_zone => {
-            at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", errors)
+            at.invalid("cannot use TZ or CRON_TZ in schedule, use timeZone field instead", errors);
         }
         true if object["spec"].get("timeZone").is_some() => {
             at.invalid("cannot use both timeZone field and TZ or CRON_TZ in schedule", errors);

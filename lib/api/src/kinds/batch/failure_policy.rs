@@ -86,7 +86,7 @@ fn check_failure_rule(spec: &At<'_>, rule: &At<'_>, errors: &mut Errors) {
 fn check_exit_codes(spec: &At<'_>, codes: &At<'_>, errors: &mut Errors) {
     match codes.get("operator") {
         operator if operator.is_empty() => {
-            operator.required("valid values: [\"In\" \"NotIn\"]", errors)
+            operator.required("valid values: [\"In\" \"NotIn\"]", errors);
         }
         operator => operator.one_of(&["In", "NotIn"], errors),
     }

@@ -192,7 +192,7 @@ fn check_affinity(spec: &At<'_>, errors: &mut Errors) {
     let affinity = spec.get("nodeAffinity");
     match (affinity.is_set(), affinity.get("required")) {
         (true, required) if required.is_absent() => {
-            required.required("must specify required node constraints", errors)
+            required.required("must specify required node constraints", errors);
         }
         (true, required) => check_node_selector(&required, errors),
         (false, _) => {}

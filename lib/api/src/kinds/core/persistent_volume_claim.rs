@@ -132,7 +132,7 @@ fn normalize_data_source(claim: &mut Value, old: Option<&Value>) {
         }
         (Some(source), None) => claim["spec"]["dataSourceRef"] = source,
         (None, Some(source_ref)) if text(&source_ref, "/namespace").is_empty() => {
-            claim["spec"]["dataSource"] = source_ref
+            claim["spec"]["dataSource"] = source_ref;
         }
         _ => {}
     }

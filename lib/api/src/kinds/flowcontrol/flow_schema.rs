@@ -26,7 +26,7 @@ const DISTINGUISHER_METHODS: &[&str] = &["ByNamespace", "ByUser"];
 pub static FLOW_SCHEMA: Kind = Kind {
     metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
-        check_condition_types(&At::root(new).get("status.conditions"), errors)
+        check_condition_types(&At::root(new).get("status.conditions"), errors);
     },
     defaults: |object| {
         let Some(spec) = ensure_map(object, "spec") else { return };
@@ -40,7 +40,7 @@ pub static FLOW_SCHEMA: Kind = Kind {
         match precedence.number().unwrap_or(0) {
             number if number <= 0 => precedence.invalid("must be a positive value", errors),
             number if number > PRECEDENCE_MAX => {
-                precedence.invalid(format!("must not be greater than {PRECEDENCE_MAX}"), errors)
+                precedence.invalid(format!("must not be greater than {PRECEDENCE_MAX}"), errors);
             }
             1 if meta::name(object) != "exempt" => {
                 precedence.invalid(
@@ -169,7 +169,7 @@ fn check_subject(subject: &At<'_>, errors: &mut Errors) {
         let at = subject.get(field);
         match (is_subject_kind, at.is_set()) {
             (true, false) => {
-                at.required(&format!("{field} is required when subject kind is '{kind}'"), errors)
+                at.required(&format!("{field} is required when subject kind is '{kind}'"), errors);
             }
             (false, true) => at.forbidden(
                 format!("{field} is forbidden when subject kind is not '{kind}'"),

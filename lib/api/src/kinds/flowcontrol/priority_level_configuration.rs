@@ -25,7 +25,7 @@ const PRESERVE_ZERO_ANNOTATION: &str =
 pub static PRIORITY_LEVEL_CONFIGURATION: Kind = Kind {
     metadata_kept_by_status: crate::strategy::USER_METADATA,
     validate_status: |new, _old, errors| {
-        check_condition_types(&At::root(new).get("status.conditions"), errors)
+        check_condition_types(&At::root(new).get("status.conditions"), errors);
     },
     defaults: |object| {
         if let Some(exempt) = object.at_mut("/spec/exempt").and_then(Value::as_object_mut) {
@@ -136,11 +136,11 @@ fn check_limited(limited: &At<'_>, errors: &mut Errors) {
     let queuing = response.get("queuing");
     match type_.text() {
         "Reject" if queuing.is_set() => {
-            queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", errors)
+            queuing.forbidden("must be nil if limited.limitResponse.type is not Limited", errors);
         }
         "Reject" => {}
         "Queue" if queuing.is_absent() => {
-            queuing.required("must not be empty if limited.limitResponse.type is Limited", errors)
+            queuing.required("must not be empty if limited.limitResponse.type is Limited", errors);
         }
         "Queue" => check_queuing(&queuing, errors),
         _ => type_.string_one_of(&["Queue", "Reject"], errors),

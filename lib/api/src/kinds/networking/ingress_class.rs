@@ -83,13 +83,13 @@ fn check_scope(parameters: &At<'_>, errors: &mut Errors) {
     scope.one_of(&["Cluster", "Namespace"], errors);
     match scope.text() {
         "Namespace" if namespace.is_absent() => {
-            namespace.required("`parameters.scope` is set to 'Namespace'", errors)
+            namespace.required("`parameters.scope` is set to 'Namespace'", errors);
         }
         "Namespace" => names::dns_label(namespace.text())
             .into_iter()
             .for_each(|reason| namespace.invalid(reason, errors)),
         "Cluster" if namespace.is_set() => {
-            namespace.forbidden("`parameters.scope` is set to 'Cluster'", errors)
+            namespace.forbidden("`parameters.scope` is set to 'Cluster'", errors);
         }
         _ => {}
     }

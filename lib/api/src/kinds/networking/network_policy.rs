@@ -78,7 +78,7 @@ fn check_port(at: &At<'_>, errors: &mut Errors) {
     let end = at.get("endPort");
     match port.value {
         Value::Null if end.is_set() => {
-            end.invalid("may not be specified when `port` is not specified", errors)
+            end.invalid("may not be specified when `port` is not specified", errors);
         }
         Value::String(_) => {
             if end.is_set() {

@@ -83,7 +83,7 @@ fn check_seccomp(profile: &At<'_>, errors: &mut Errors) {
     match (profile.text(), profile.text().strip_prefix(LOCALHOST_PREFIX)) {
         ("runtime/default" | "docker/default" | "unconfined", _) => {}
         (_, Some(file)) => {
-            paths::check_relative(&At { value: &file.into(), path: profile.path.clone() }, errors)
+            paths::check_relative(&At { value: &file.into(), path: profile.path.clone() }, errors);
         }
         _ => profile.invalid("must be a valid seccomp profile", errors),
     }
@@ -165,7 +165,7 @@ pub(super) fn check_update(new: &Value, old: &Value, errors: &mut Errors) {
         .filter(|(key, previous)| new.value.get(key) != Some(previous.value))
     {
         immutable_description(key).into_iter().for_each(|description| {
-            previous.forbidden(format!("may not remove or update {description}"), errors)
+            previous.forbidden(format!("may not remove or update {description}"), errors);
         });
     }
     for (key, added) in annotation_entries(&new).filter(|(key, _)| old.value.get(key).is_none()) {

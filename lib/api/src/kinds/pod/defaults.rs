@@ -84,7 +84,7 @@ fn set_pod_limits(spec: &mut Value) {
         spec.get_mut("resources").and_then(|resources| ensure_map(resources, "limits"))
     {
         huge_pages.into_iter().for_each(|(name, amount)| {
-            default(limits, &name, resources::format_quantity(&name, amount))
+            default(limits, &name, resources::format_quantity(&name, amount));
         });
     }
 }

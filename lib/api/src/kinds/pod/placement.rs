@@ -158,7 +158,7 @@ fn check_label_keys(term: &At<'_>, errors: &mut Errors) {
         match selector.is_absent() {
             true => keys.forbidden("must not be specified when labelSelector is not set", errors),
             false => {
-                keys.elements().for_each(|key| key.validate_with(names::qualified_name, errors))
+                keys.elements().for_each(|key| key.validate_with(names::qualified_name, errors));
             }
         }
     }
@@ -202,7 +202,7 @@ fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
             }
         }
         "Exists" if !value.is_empty() => {
-            value_at_operator.invalid("value must be empty when `operator` is 'Exists'", errors)
+            value_at_operator.invalid("value must be empty when `operator` is 'Exists'", errors);
         }
         "Exists" => {}
         // The feature gate for numeric comparison operators is disabled.

@@ -326,7 +326,7 @@ fn check_gmsa_and_apparmor(context: &At<'_>, errors: &mut Errors) {
     match kind.text() {
         "" => kind.required("type is required when appArmorProfile is set", errors),
         "Localhost" if name.is_empty() => {
-            name.required("must be set when AppArmor type is Localhost", errors)
+            name.required("must be set when AppArmor type is Localhost", errors);
         }
         "Localhost" => {
             if name.text().trim() != name.text() {

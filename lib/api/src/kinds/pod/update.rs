@@ -112,7 +112,7 @@ fn check_deadline(spec: &At<'_>, old_spec: &At<'_>, errors: &mut Errors) -> bool
             return false;
         }
         (None, Some(_)) => {
-            deadline.invalid("must not update from a positive integer to nil value", errors)
+            deadline.invalid("must not update from a positive integer to nil value", errors);
         }
         _ => {}
     }

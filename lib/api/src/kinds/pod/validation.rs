@@ -151,9 +151,9 @@ fn check_claims<'a>(spec: &At<'a>, errors: &mut Errors) -> BTreeSet<&'a str> {
                 .map(|field| claim.get(field));
         if name.must_be_set(errors) {
             if names.insert(name.text()) {
-                name.validate_with(names::dns_label, errors)
+                name.validate_with(names::dns_label, errors);
             } else {
-                name.duplicate(errors)
+                name.duplicate(errors);
             }
         }
         let bad_value = json!({
@@ -284,7 +284,7 @@ pub fn validate_template(template: &Value, path: &str) -> Vec<FieldError> {
     validate::labels(template.at("/metadata/labels"), &format!("{path}.labels"), &mut errors);
     for key in template_annotations.value.as_object().into_iter().flatten().map(|(key, _)| key) {
         names::qualified_name(&key.to_lowercase()).into_iter().for_each(|reason| {
-            template_annotations.invalid_value(&json!(key), reason, &mut errors)
+            template_annotations.invalid_value(&json!(key), reason, &mut errors);
         });
     }
     annotations::check(&template_annotations, &spec, &mut errors);

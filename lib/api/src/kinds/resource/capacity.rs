@@ -38,10 +38,10 @@ pub(super) fn check(capacity: &At<'_>, allow_multiple_allocations: bool, errors:
             policy.forbidden(detail, errors);
         }
         (true, false) if default.is_absent() => {
-            default.required("required when validValues is defined", errors)
+            default.required("required when validValues is defined", errors);
         }
         (false, true) if default.is_absent() => {
-            default.required("required when validRange is defined", errors)
+            default.required("required when validRange is defined", errors);
         }
         (true, false) => check_valid_values(&valid_values, &default, &total, errors),
         (false, true) => check_valid_range(&range, &default, &total, errors),

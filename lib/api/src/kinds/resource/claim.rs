@@ -62,7 +62,7 @@ pub(super) fn check(spec: &At<'_>, errors: &mut Errors) {
     let names = request_names(&devices);
     check_unique_list(&devices.get("requests"), ITEMS_MAX, "name", errors, check_request);
     check_list(&devices.get("constraints"), ITEMS_MAX, errors, |constraint, errors| {
-        check_constraint(constraint, &names, errors)
+        check_constraint(constraint, &names, errors);
     });
     check_list(&devices.get("config"), ITEMS_MAX, errors, |configuration, errors| {
         check_references(&configuration.get("requests"), &names, errors);
@@ -107,7 +107,7 @@ fn check_devices(request: &At<'_>, errors: &mut Errors) {
             count.invalid("must not be specified when allocationMode is 'All'", errors);
         }
         "ExactCount" if count.number().unwrap_or(0) <= 0 => {
-            count.invalid("must be greater than zero", errors)
+            count.invalid("must be greater than zero", errors);
         }
         "All" | "ExactCount" => {}
         _ => mode.one_of(&["All", "ExactCount"], errors),
@@ -133,7 +133,7 @@ fn check_constraint(constraint: &At<'_>, names: &RequestNames<'_>, errors: &mut 
 /// Validates the request names that a constraint or configuration refers to.
 pub(super) fn check_references(requests: &At<'_>, names: &RequestNames<'_>, errors: &mut Errors) {
     check_unique_list(requests, ITEMS_MAX, "", errors, |reference, errors| {
-        check_reference(reference, names, errors)
+        check_reference(reference, names, errors);
     });
 }
 

@@ -73,7 +73,7 @@ pub(super) fn check(new: &Value, old: &Value, errors: &mut Errors) {
     let allocation = status.get("allocation");
     let consumers = status.get("reservedFor");
     check_unique_list(&consumers, RESERVED_FOR_MAX, "uid", errors, |consumer, errors| {
-        consumer.require_fields(&["resource", "name", "uid"], errors)
+        consumer.require_fields(&["resource", "name", "uid"], errors);
     });
     check_devices(&status.get("devices"), &allocation, errors);
     if !consumers.is_empty() && allocation.is_absent() {

@@ -118,7 +118,7 @@ pub(super) fn check_toleration(toleration: &At<'_>, errors: &mut Errors) {
     toleration.get("key").validate_if_non_empty(names::qualified_name, errors);
     match operator.text() {
         "Exists" if !value.is_empty() => {
-            value.invalid("must be empty for operator `Exists`", errors)
+            value.invalid("must be empty for operator `Exists`", errors);
         }
         "Exists" => {}
         "Equal" => value.validate_if_non_empty(names::label_value, errors),
@@ -162,7 +162,7 @@ pub(super) fn check_binding_conditions(device: &At<'_>, errors: &mut Errors) {
         ["bindingConditions", "bindingFailureConditions"].map(|field| device.get(field));
     for list in [&binding_conditions, &failure_conditions] {
         check_list(list, CONDITIONS_MAX, errors, |condition, errors| {
-            condition.validate_with(names::qualified_name, errors)
+            condition.validate_with(names::qualified_name, errors);
         });
     }
     let mut seen = BTreeSet::new();

@@ -64,10 +64,10 @@ pub(super) fn check(object: &Value, errors: &mut Errors) {
         DEVICES_MAX
     };
     check_unique_list(&devices, limit, "name", errors, |device, errors| {
-        check_device(device, per_device, errors)
+        check_device(device, per_device, errors);
     });
     check_unique_list(&counters, COUNTER_SETS_MAX, "name", errors, |set, errors| {
-        check_counters(set, "name", errors)
+        check_counters(set, "name", errors);
     });
 }
 
@@ -112,7 +112,7 @@ fn node_selection_fields(
         match parent.get(field).value {
             Value::Bool(true) => set_fields.push(name),
             Value::Bool(false) => {
-                parent.get(field).invalid("must be either unset or set to true", errors)
+                parent.get(field).invalid("must be either unset or set to true", errors);
             }
             _ => {}
         }

@@ -43,7 +43,7 @@ pub(super) fn check(service: &Value, old: Option<&Value>, errors: &mut Errors) {
         ("", None) => {}
         (_, None) => list.required("", errors),
         (address, Some(first)) if first.text() != address => {
-            list.invalid("first value must match `clusterIP`", errors)
+            list.invalid("first value must match `clusterIP`", errors);
         }
         _ => {}
     }

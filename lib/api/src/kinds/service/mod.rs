@@ -317,7 +317,7 @@ fn check_policies(spec: &At<'_>, errors: &mut Errors) {
     match is_external {
         true => policy.one_of(&["Cluster", "Local"], errors),
         false if policy.is_set() => {
-            policy.invalid("may only be set for externally-accessible services", errors)
+            policy.invalid("may only be set for externally-accessible services", errors);
         }
         false => {}
     }

@@ -244,7 +244,7 @@ fn check_iscsi_name(name: &At<'_>, is_persistent: bool, errors: &mut Errors) {
         None if is_persistent => name.invalid("must be valid format", errors),
         None => name.invalid("must be valid format starting with iqn, eui, or naa", errors),
         Some((_, format)) if !format.is_match(name.text()) => {
-            name.invalid("must be valid format", errors)
+            name.invalid("must be valid format", errors);
         }
         Some(_) => {}
     }
@@ -256,10 +256,10 @@ fn check_fibre_channel(source: &At<'_>, errors: &mut Errors) {
     let lun = source.get("lun");
     match (targets.is_empty(), ids.is_empty()) {
         (true, true) => {
-            targets.required("must specify either targetWWNs or wwids, but not both", errors)
+            targets.required("must specify either targetWWNs or wwids, but not both", errors);
         }
         (false, false) => {
-            targets.invalid("targetWWNs and wwids can not be specified simultaneously", errors)
+            targets.invalid("targetWWNs and wwids can not be specified simultaneously", errors);
         }
         _ => {}
     }

@@ -78,14 +78,14 @@ impl Run {
                 "list" => self.measure(name, |run, _, _| run.list()).await?,
                 "gzip" => {
                     self.measure(name, |run, _, _| Request { is_compressed: true, ..run.list() })
-                        .await?
+                        .await?;
                 }
                 "table" => {
-                    self.measure(name, |run, _, _| Request { accept: TABLE, ..run.list() }).await?
+                    self.measure(name, |run, _, _| Request { accept: TABLE, ..run.list() }).await?;
                 }
                 "metadata" => {
                     self.measure(name, |run, _, _| Request { accept: METADATA, ..run.list() })
-                        .await?
+                        .await?;
                 }
                 _ => self.watch().await?,
             }

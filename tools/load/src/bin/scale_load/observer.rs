@@ -345,7 +345,7 @@ impl Handler for SliceHandler {
 
     fn delete(&self, object: SliceObject) {
         self.0.update_state(self.receive(&object.metadata), |state| {
-            state.delete_slice(&object.metadata.uid)
+            state.delete_slice(&object.metadata.uid);
         });
     }
 }

@@ -88,5 +88,5 @@ fn read_sample(pid: u32) -> Option<Sample> {
         .next()?
         .parse()
         .ok()?;
-    Some(Sample { cpu_seconds: ticks / TICKS_PER_SECOND, resident_kib: resident_kib })
+    Some(Sample { cpu_seconds: ticks / TICKS_PER_SECOND, resident_kib })
 }

@@ -170,7 +170,7 @@ impl Watch {
             .await
             .unwrap_or(Err(Error::Timeout));
         result.inspect_err(|error| {
-            self.client.stats().lock().record_error(self.resource, Verb::Watch, error)
+            self.client.stats().lock().record_error(self.resource, Verb::Watch, error);
         })
     }
 
@@ -196,7 +196,7 @@ impl Decoder for CountingDecoder {
         let mut head = Vec::new();
         client.stream(&call, |chunk| append(&mut head, chunk, HEAD_BYTES)).await?;
         resource_version(&head).inspect_err(|error| {
-            client.stats().lock().record_error(call.resource, call.verb, error)
+            client.stats().lock().record_error(call.resource, call.verb, error);
         })
     }
 
@@ -233,7 +233,7 @@ impl<H: Handler> Decoder for ParsingDecoder<H> {
             let parsed = parse::<Page<H::Object>>(&body)
                 .and_then(|page| Ok((page, resource_version(&body)?)));
             let (page, version) = parsed.inspect_err(|error| {
-                client.stats().lock().record_error(call.resource, call.verb, error)
+                client.stats().lock().record_error(call.resource, call.verb, error);
             })?;
             objects.extend(page.items.unwrap_or_default());
             if page.metadata.r#continue.is_empty() {

@@ -323,7 +323,7 @@ impl<'a> Undo<'a> {
             };
             match self.patch(&live, patch).await {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
-                    requests::back_off(&mut attempts).await
+                    requests::back_off(&mut attempts).await;
                 }
                 result => {
                     return result
