@@ -1,6 +1,8 @@
 //! The proxier: syncs the kernel's rules with the Services in the API. Reflectors report which
 //! Services changed, and only the rules of these Services are recomputed.
 
+mod table;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -18,8 +20,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::table::Table;
 use crate::{
-    Options, affinity, base, conntrack,
+    Options, base, conntrack,
     detector::UnreachableNodes,
     endpoints::{self, Family},
     failures::{Component, Failures},
@@ -31,7 +34,7 @@ use crate::{
     nft, ports,
     reserved::ReservedPorts,
     rules::{self, NodeContext},
-    ruleset::{Fragment, State},
+    ruleset::Fragment,
     status::Status,
 };
 
@@ -496,94 +499,6 @@ impl Proxier {
 struct ServiceHealth {
     node_port: u16,
     local_endpoints: usize,
-}
-
-/// One family's table.
-struct Table {
-    family: Family,
-    state: State,
-    /// Whether the kernel's table matches `state`. Initially false, because a previous process may
-    /// have left the table in any state.
-    is_applied: bool,
-    generation: nft::Generation,
-    /// Frontends whose conntrack entries must be cleaned up once the rules are applied.
-    stale_frontends: conntrack::Frontends,
-    /// Services whose rules the kernel rejected, with the error. Each is excluded from the table
-    /// until it changes.
-    rejected: BTreeMap<Key, String>,
-}
-
-impl Table {
-    fn new(family: Family) -> Self {
-        Self {
-            family,
-            state: State::new(&base::table_name(family)),
-            is_applied: false,
-            generation: nft::Generation::default(),
-            stale_frontends: conntrack::Frontends::new(),
-            rejected: BTreeMap::new(),
-        }
-    }
-
-    /// Applies changes to the state and returns the nftables script for them. If several Services
-    /// claim an address, conntrack cleanup uses the endpoints of the Service that takes precedence.
-    fn apply_changes(&mut self, changes: Vec<(Key, Fragment)>) -> String {
-        let mut touched = BTreeSet::new();
-        for (key, fragment) in &changes {
-            let before =
-                self.state.fragment(key).into_iter().flat_map(|before| before.targets.keys());
-            touched.extend(before.chain(fragment.targets.keys()).copied());
-        }
-        let before = self.state.targets(&touched);
-        let script = self.state.update(changes);
-        self.stale_frontends
-            .extend(conntrack::changed_frontends(&before, &self.state.targets(&touched)));
-        script
-    }
-
-    /// Uses bisection to find a Service whose rules the kernel rejects, and removes its rules so
-    /// that the other Services work. Fails if the kernel rejects even the `base` rules.
-    async fn exclude_rejected_service(&mut self, base: &str) -> Result<(), crate::Error> {
-        let script = |keys: &[Key]| {
-            let mut state = State::new(&base::table_name(self.family));
-            state.update(
-                keys.iter()
-                    .filter_map(|key| Some((key.clone(), self.state.fragment(key)?.clone())))
-                    .collect(),
-            );
-            state.rebuild_script(base)
-        };
-        nft::check(&script(&[])).await?;
-        let mut suspects: Vec<Key> = self.state.keys().cloned().collect();
-        while suspects.len() > 1 {
-            let half = suspects.split_off(suspects.len() / 2);
-            if nft::check(&script(&half)).await.is_err() {
-                suspects = half;
-            }
-        }
-        if let (Err(error), Some(key)) = (nft::check(&script(&suspects)).await, suspects.pop()) {
-            // Check the base rules again, so that the Service is not blamed for an unrelated
-            // failure that began during the bisection.
-            nft::check(&script(&[])).await?;
-            self.rejected
-                .insert(key.clone(), format!("Service {}/{} is left out: {error}", key.0, key.1));
-            self.apply_changes(vec![(key, Fragment::default())]);
-        }
-        Ok(())
-    }
-
-    /// Returns the commands that restore the kernel's current session affinity entries.
-    async fn affinity_script(&self) -> String {
-        if !self.state.has_sets() {
-            return String::new();
-        }
-        let listing = nft::run(&["-j", "list", "sets", base::family_keyword(self.family)], "")
-            .await
-            .unwrap_or_default();
-        affinity::restore_script(&base::table_name(self.family), &listing, |set| {
-            self.state.has_set(set)
-        })
-    }
 }
 
 async fn delete_stale_flows(family: Family, stale_frontends: conntrack::Frontends) {
