@@ -10,7 +10,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::outbound::kubeconfig::Server;
+use crate::outbound::kubeconfig::{Server, webhook_backoff};
 
 /// Timeout of one webhook request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,7 +53,7 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
 }
 
 async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
-    let mut backoff = settings.initial_backoff;
+    let mut backoff = webhook_backoff(settings.initial_backoff);
     for _ in 1..ATTEMPTS {
         match settings.server.post(list, REQUEST_TIMEOUT).await {
             Ok(_) => return Ok(()),
@@ -61,8 +61,7 @@ async fn deliver(settings: &Settings, list: &Value) -> anyhow::Result<()> {
                 tracing::debug!(error = format!("{error:#}"), "cannot send audit events; retrying");
             }
         }
-        tokio::time::sleep(backoff.mul_f64(rand::random_range(1.0..1.2))).await;
-        backoff = backoff.mul_f64(1.5);
+        tokio::time::sleep(backoff.next_delay().mul_f64(rand::random_range(1.0..1.2))).await;
     }
     settings.server.post(list, REQUEST_TIMEOUT).await.map(drop)
 }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Request, header};
 use http_body_util::Full;
 use kontiki_api::kubeconfig::{Kubeconfig, ReadFile, User};
+use kontiki_backoff::{Backoff, Exponential};
 use rustls::ClientConfig;
 use serde_json::Value;
 
@@ -30,6 +31,11 @@ use super::{
 const ATTEMPTS: u32 = 5;
 /// Initial retry backoff. It grows by a factor of 1.5 per retry.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
+
+/// kube-apiserver's backoff between calls of a webhook. The number of attempts bounds it.
+pub(crate) fn webhook_backoff(initial: Duration) -> Backoff {
+    Exponential { initial, max: Duration::MAX, growth_percent: 150 }.start()
+}
 
 /// A webhook server and its connection pool.
 #[derive(Clone, Debug)]
@@ -81,16 +87,15 @@ impl Server {
         timeout: Duration,
     ) -> Result<Value, RequestError> {
         let deadline = tokio::time::Instant::now() + timeout;
-        let mut backoff = INITIAL_BACKOFF;
+        let mut backoff = webhook_backoff(INITIAL_BACKOFF);
         for _ in 1..ATTEMPTS {
+            let delay = backoff.next_delay();
             match self.exchange(body, deadline).await {
                 Err(failure)
-                    if failure.is_temporary && tokio::time::Instant::now() + backoff < deadline => {
-                }
+                    if failure.is_temporary && tokio::time::Instant::now() + delay < deadline => {}
                 result => return result,
             }
-            tokio::time::sleep(backoff.mul_f64(rand::random_range(1.0..1.2))).await;
-            backoff = backoff.mul_f64(1.5);
+            tokio::time::sleep(delay.mul_f64(rand::random_range(1.0..1.2))).await;
         }
         self.exchange(body, deadline).await
     }

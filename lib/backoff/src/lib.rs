@@ -1,4 +1,4 @@
-//! Exponential backoff: a delay that doubles with each consecutive failure, up to a maximum.
+//! Exponential backoff: a delay that grows with each consecutive failure, up to a maximum.
 //!
 //! [`Exponential`] computes the delay from a count that the caller keeps, for example in an API
 //! object. [`Backoff`] keeps the count itself, for a retry loop. Both are deterministic, so that
@@ -13,18 +13,31 @@ pub struct Exponential {
     pub initial: Duration,
     /// No delay exceeds this, not even the first.
     pub max: Duration,
+    /// Each delay as a percentage of the one before it.
+    pub growth_percent: u32,
 }
 
 impl Exponential {
+    /// A backoff whose delay doubles.
     #[must_use]
     pub const fn new(initial: Duration, max: Duration) -> Self {
-        Self { initial, max }
+        Self { initial, max, growth_percent: 200 }
     }
 
     /// The delay before retry number `retry`, counted from 0.
     #[must_use]
     pub fn delay(self, retry: u32) -> Duration {
-        self.initial.saturating_mul(2_u32.saturating_pow(retry)).min(self.max)
+        let mut delay = self.initial.min(self.max);
+        for _ in 0..retry {
+            let next = delay
+                .checked_mul(self.growth_percent)
+                .map_or(self.max, |scaled| (scaled / 100).min(self.max));
+            if next == delay {
+                break;
+            }
+            delay = next;
+        }
+        delay
     }
 
     /// The delay after `failures` consecutive failures, which is zero if there were none.
@@ -48,7 +61,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay before the next retry, and doubles the one after it.
+    /// Returns the delay before the next retry, and lengthens the one after it.
     pub fn next_delay(&mut self) -> Duration {
         let delay = self.bounds.delay(self.retries);
         self.retries = self.retries.saturating_add(1);
@@ -71,6 +84,12 @@ mod tests {
     fn delay_doubles_up_to_the_maximum() {
         let seconds = [0, 1, 2, 3, 32, u32::MAX].map(|retry| BOUNDS.delay(retry).as_secs());
         assert_eq!(seconds, [1, 2, 4, 5, 5, 5]);
+    }
+
+    #[test]
+    fn delay_can_grow_by_half() {
+        let bounds = Exponential { growth_percent: 150, ..BOUNDS };
+        assert_eq!([1, 2, 4].map(|retry| bounds.delay(retry).as_millis()), [1500, 2250, 5000]);
     }
 
     #[test]
