@@ -47,8 +47,8 @@ impl NodePortRange {
     pub fn parse(text: &str) -> Result<Self, InvalidPortRange> {
         let invalid = || InvalidPortRange { text: text.to_owned() };
         let parse_u16 = |text: &str| text.trim().parse::<u16>().map_err(|_| invalid());
-        let range = if let Some((first, all_allocated_except)) = text.split_once('-') {
-            Self { first: parse_u16(first)?, last: parse_u16(all_allocated_except)? }
+        let range = if let Some((first, last)) = text.split_once('-') {
+            Self { first: parse_u16(first)?, last: parse_u16(last)? }
         } else {
             let (first, offset) = text.split_once('+').ok_or_else(invalid)?;
             let first = parse_u16(first)?;

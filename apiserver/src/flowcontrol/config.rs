@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use kontiki_api::object::Identity;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -60,22 +61,15 @@ pub struct Configuration {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct FlowSchema {
-    metadata: Meta,
+    metadata: Identity,
     spec: FlowSchemaSpec,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-struct Meta {
-    name: String,
-    uid: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct FlowSchemaSpec {
     matching_precedence: i64,
-    priority_level_configuration: Meta,
+    priority_level_configuration: Identity,
     distinguisher_method: Option<Distinguisher>,
     rules: Vec<PolicyRulesWithSubjects>,
 }
@@ -98,8 +92,8 @@ struct PolicyRulesWithSubjects {
 #[serde(rename_all = "camelCase", default)]
 struct Subject {
     kind: String,
-    user: Option<Meta>,
-    group: Option<Meta>,
+    user: Option<Identity>,
+    group: Option<Identity>,
     service_account: Option<ServiceAccountSubject>,
 }
 

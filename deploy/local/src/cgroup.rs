@@ -387,11 +387,11 @@ mod tests {
     #[test]
     fn v1_parent_cgroup_gets_increased_cpu_shares() {
         let root = tempfile::tempdir().unwrap();
-        let all_roots = root.path().join("kontiki");
-        fs::create_dir(&all_roots).unwrap();
-        fs::write(all_roots.join("cpu.shares"), "1024").unwrap();
+        let cgroup = root.path().join("kontiki");
+        fs::create_dir(&cgroup).unwrap();
+        fs::write(cgroup.join("cpu.shares"), "1024").unwrap();
         system(None).enter_v1(root.path()).unwrap();
-        assert_eq!(fs::read_to_string(all_roots.join("cpu.shares")).unwrap(), CPU_SHARES);
+        assert_eq!(fs::read_to_string(cgroup.join("cpu.shares")).unwrap(), CPU_SHARES);
     }
 
     #[test]

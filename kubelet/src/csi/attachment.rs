@@ -4,6 +4,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use anyhow::{Result, anyhow, bail};
+use kontiki_api::object::Metadata;
 use kontiki_api::resources::VOLUME_ATTACHMENTS;
 use serde::Deserialize;
 use tonic::Code;
@@ -20,12 +21,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 struct VolumeAttachment {
     metadata: Metadata,
     status: Status,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Metadata {
-    deletion_timestamp: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

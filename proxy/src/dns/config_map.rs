@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::bail;
+use kontiki_api::object::Identity;
 use kontiki_api::resources::CONFIG_MAPS;
 use kontiki_client::{
     events::{EventType, ObjectReference, Recorder},
@@ -33,15 +34,9 @@ const NAME: &str = "kube-dns";
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct ConfigMap {
-    metadata: Metadata,
+    metadata: Identity,
     data: ConfigMapData,
     binary_data: ConfigMapData,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Metadata {
-    uid: String,
 }
 
 /// Keeps a [`Router`] configured with the last valid ConfigMap.

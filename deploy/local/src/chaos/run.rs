@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use http::Uri;
+use kontiki_api::object::Identity;
 use kontiki_api::resources::{CONFIG_MAPS, NAMESPACES};
 use kontiki_client::{
     Client, DeleteOptions, ListParams,
@@ -328,10 +329,5 @@ impl Run<'_> {
 
 #[derive(Deserialize)]
 struct NamedObject {
-    metadata: Metadata,
-}
-
-#[derive(Deserialize)]
-struct Metadata {
-    name: String,
+    metadata: Identity,
 }

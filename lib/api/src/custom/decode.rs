@@ -397,7 +397,7 @@ mod tests {
                 error.message
             );
         }
-        for (check_embedded_resources, expected) in [
+        for (embedded, expected) in [
             (json!({"kind": 1}), "e.kind: Invalid value: 1: must be a string"),
             (
                 json!({"metadata": {"labels": {"a": 1}}}),
@@ -405,8 +405,7 @@ mod tests {
                  into Go struct field ObjectMeta.labels of type string",
             ),
         ] {
-            let body = json!({"apiVersion": "g/v1", "kind": "K", "e": check_embedded_resources})
-                .to_string();
+            let body = json!({"apiVersion": "g/v1", "kind": "K", "e": embedded}).to_string();
             let error =
                 decode(body.as_bytes(), "g/v1", "K", version, FieldValidation::Warn).unwrap_err();
             assert_eq!(
