@@ -194,7 +194,7 @@ fn main() -> ExitCode {
         // server flags would be noticeable.
         Some(name) if kontiki_ctl::is_command(name) => return kontiki_ctl::main(arguments),
         Some("logs") => {
-            arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments)
+            arguments = kontiki_ctl::arguments::rewrite_booleans(&Cli::command(), arguments);
         }
         _ => {}
     }

@@ -104,7 +104,7 @@ fn argument_table(path: &str, arguments: &[&Arg], first_commands: &mut FirstComm
         let row = argument_row(argument);
         match (argument.get_long(), first_commands.get(&row)) {
             (Some(long), Some(first)) => {
-                shared.entry(first.clone()).or_default().push(format!("`--{long}`"))
+                shared.entry(first.clone()).or_default().push(format!("`--{long}`"));
             }
             _ => {
                 rows += &row;

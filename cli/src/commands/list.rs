@@ -42,7 +42,7 @@ pub fn run() -> Result<()> {
                 ))?;
             }
             Err(error) => {
-                output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?
+                output::line(format_args!("{name:width$}   {:8}   {error:#}", "unknown"))?;
             }
         }
     }

@@ -112,7 +112,7 @@ pub fn run(arguments: Arguments<Command>) -> Result<()> {
 
 async fn create(cluster: &Cluster, server_name: Option<&str>) -> Result<()> {
     let progress = |server: &str, elapsed: Duration| {
-        eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs())
+        eprintln!("Waiting for {} ({}s)", printable(server), elapsed.as_secs());
     };
     let (StoredBackup { name, bytes }, status) =
         cluster.create_backup(server_name, progress).await?;
@@ -134,7 +134,7 @@ async fn list(cluster: &Cluster) -> Result<()> {
     for listing in cluster.backups().await? {
         match listing.result.into_result() {
             Ok(stored) => {
-                backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored)))
+                backups.extend(stored.into_iter().map(|stored| (listing.location.clone(), stored)));
             }
             Err(error) => errors.push(format!("{}: {error}", listing.server)),
         }
@@ -180,7 +180,7 @@ async fn restore(flags: Restore) -> Result<()> {
     if let Some(name) = &flags.local {
         let (restored, previous) =
             kontiki_local::restore::run(name, location, flags.secret_file, |step| {
-                eprintln!("{step}")
+                eprintln!("{step}");
             })
             .await?;
         output::line(format_args!("Restored cluster {name} as of {}.", restored.time))?;
