@@ -30,12 +30,14 @@ fn lifecycle(host: &Host) -> Result<()> {
     let user = user(host)?;
     host.write("demo.yaml", DEMO)?;
     host.write("counter.yaml", COUNTER)?;
+    let get = |path: &str| {
+        user.shell(&format!("kontiki exec counter -- demo get http://counter.default/{path}"))
+    };
+    // After a restart, the Service has the pod's former address until its status is updated.
+    let wait_for_counter =
+        || wait("the counter responds", || contains(&get("")?, "Hello from counter"));
     let count = |expected: u32| {
-        let get = |path: &str| {
-            user.shell(&format!("kontiki exec counter -- demo get http://counter.default/{path}"))
-        };
-        // After a restart, the Service has the pod's former address until its status is updated.
-        wait("the counter responds", || contains(&get("")?, "Hello from counter"))?;
+        wait_for_counter()?;
         contains(&get("count")?, &format!("{expected} from counter"))
     };
     contains(&user.shell("kontiki doctor")?, "can run in the mode rootless")?;
@@ -73,6 +75,8 @@ fn lifecycle(host: &Host) -> Result<()> {
         "kontiki node kill agent-1; kontiki node isolate agent-2; kontiki node rejoin agent-2",
     )?;
     wait("the cluster recovers", || user.shell("kontiki status"))?;
+    // A node is Ready before it has restarted its containers.
+    wait_for_counter()?;
     contains(&user.shell("kontiki down --keep-data")?, "default/counter")?;
     user.shell("kontiki up")?;
     count(3)?;
