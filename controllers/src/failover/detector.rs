@@ -102,6 +102,13 @@ pub fn probe_targets(nodes: &[Arc<Node>]) -> Vec<Arc<Node>> {
         .collect()
 }
 
+/// Whether a reporter suspects itself only because of nodes that are known to be down. An agent
+/// does that if it has booted since they failed, or if it is of release 0.3.0.
+fn is_doubt_explained(report: &Report, known_down: &BTreeSet<&String>) -> bool {
+    let unexplained = report.keys().filter(|name| !known_down.contains(name)).take(2).count();
+    unexplained <= 1 && unexplained < report.len()
+}
+
 impl FailureDetector {
     /// Records a round of probes, and returns a verdict for each suspect. `lease_renew_time`
     /// returns the time in a node's Lease.
@@ -112,8 +119,17 @@ impl FailureDetector {
         lease_renew_time: impl Fn(&str) -> Option<Timestamp>,
         now: Instant,
     ) -> BTreeMap<String, Verdict> {
+        let known_down: BTreeSet<&String> = nodes
+            .iter()
+            .filter(|node| is_marked(node))
+            .map(|node| &node.metadata.name)
+            .filter(|name| probes.get(*name) == Some(&ProbeResult::Unresponsive))
+            .collect();
+        // A node that is known to be down cannot report the next failure or retract its last
+        // report.
         let mut reports: Vec<_> = nodes
             .iter()
+            .filter(|node| !known_down.contains(&node.metadata.name))
             .filter_map(|node| Some((&node.metadata.name, parse_report(node)?)))
             .collect();
         let detecting: Vec<&String> = reports.iter().map(|(name, _)| *name).collect();
@@ -130,9 +146,11 @@ impl FailureDetector {
                 renew_time: lease_renew_time(name),
                 ..Suspect::default()
             });
-            let reporters = reports
-                .iter()
-                .filter_map(|(reporter, report)| Some((*reporter, (*report.get(name)?)?)));
+            let reporters = reports.iter().filter_map(|(reporter, report)| {
+                let seconds = *report.get(name)?;
+                (seconds.is_some() || is_doubt_explained(report, &known_down))
+                    .then_some((*reporter, seconds))
+            });
             suspect.record(
                 probes.get(name) == Some(&ProbeResult::Unresponsive),
                 lease_renew_time(name),
@@ -157,7 +175,7 @@ impl Suspect {
         &mut self,
         is_unresponsive: bool,
         lease_renew_time: Option<Timestamp>,
-        reporters: impl Iterator<Item = (&'a String, u32)>,
+        reporters: impl Iterator<Item = (&'a String, Option<u32>)>,
         now: Instant,
     ) {
         if std::mem::replace(&mut self.renew_time, lease_renew_time) != lease_renew_time {
@@ -170,11 +188,11 @@ impl Suspect {
             self.responded_at = Some(now);
         }
         // Each report is only a lower bound and may arrive late, so keep a peer's earlier report if
-        // it implies a longer outage.
-        let longest_report = |reporter: &String, seconds: u32| {
-            let latest = PeerReport { seconds, observed_at: now };
+        // it implies a longer outage. A report without a duration counts from when it is observed.
+        let longest_report = |reporter: &String, seconds: Option<u32>| {
+            let latest = PeerReport { seconds: seconds.unwrap_or(0), observed_at: now };
             let is_longer = |earlier: &PeerReport| {
-                earlier.seconds <= seconds
+                seconds.is_none_or(|seconds| earlier.seconds <= seconds)
                     && earlier.unreachable_for(now) >= latest.unreachable_for(now)
             };
             self.reports.get(reporter).copied().filter(is_longer).unwrap_or(latest)
@@ -229,7 +247,10 @@ mod tests {
         let start = Instant::now();
         let mut detector = FailureDetector::default();
         let node = |(name, (report, _)): (usize, &(&Value, ProbeResult))| {
-            let metadata = json!({ "name": name.to_string(), "annotations": { REPORT_ANNOTATION: report.to_string() } });
+            let metadata = json!({
+                "name": name.to_string(),
+                "annotations": { REPORT_ANNOTATION: report.to_string() },
+            });
             let status = json!({ "conditions": [{ "type": "Ready", "status": "True" }] });
             serde_json::from_value(json!({ "metadata": metadata, "status": status })).unwrap()
         };
@@ -296,5 +317,65 @@ mod tests {
             Verdict::Unresponsive,
             "a partitioned server does not declare a node lost"
         );
+    }
+
+    /// A Ready node. The one named `down` is marked as unreachable.
+    fn reporting_node(name: &str, report: &Value) -> Arc<Node> {
+        let mut conditions = vec![json!({ "type": "Ready", "status": "True" })];
+        if name == "down" {
+            conditions.push(json!({ "type": "Unreachable", "status": "True" }));
+        }
+        let annotations = json!({ REPORT_ANNOTATION: report.to_string() });
+        serde_json::from_value(json!({
+            "metadata": { "name": name, "annotations": annotations },
+            "status": { "conditions": conditions },
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn nodes_known_to_be_down_do_not_discredit_reporters() {
+        let verdict_on_next = |report: Value, down_probe| {
+            let mut nodes =
+                ["down", "next", "other"].map(|name| reporting_node(name, &json!({}))).to_vec();
+            nodes.extend(["a", "b"].map(|name| reporting_node(name, &report)));
+            let probes = [
+                ("down", down_probe),
+                ("next", Unresponsive),
+                ("other", Unresponsive),
+                ("a", Connected),
+                ("b", Connected),
+            ];
+            let probes = probes.map(|(name, probe)| (name.to_owned(), probe)).into();
+            let start = Instant::now();
+            let mut detector = FailureDetector::default();
+            [0, 1, 2, 3].map(|second| {
+                let now = start + Duration::from_secs(second);
+                detector.update(&nodes, &probes, |_| None, now)["next"]
+            })[3]
+        };
+        assert_eq!(
+            verdict_on_next(json!({ "down": null, "next": null }), Unresponsive),
+            Verdict::Lost(Duration::from_secs(3))
+        );
+        for (report, down_probe) in [
+            (json!({ "down": null, "next": null }), Connected),
+            (json!({ "down": null, "next": null, "other": null }), Unresponsive),
+            (json!({ "next": null }), Unresponsive),
+        ] {
+            assert_eq!(
+                verdict_on_next(report.clone(), down_probe),
+                Verdict::Unresponsive,
+                "{report}"
+            );
+        }
+    }
+
+    #[test]
+    fn last_report_of_a_node_known_to_be_down_makes_no_suspect() {
+        let nodes = [reporting_node("down", &json!({ "a": 1 })), reporting_node("a", &json!({}))];
+        let probes = [("down".to_owned(), Unresponsive), ("a".to_owned(), Connected)].into();
+        let verdicts = FailureDetector::default().update(&nodes, &probes, |_| None, Instant::now());
+        assert_eq!(Vec::from_iter(verdicts.keys()), ["down"]);
     }
 }
