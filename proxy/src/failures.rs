@@ -24,6 +24,8 @@ pub enum Component {
     DnsConfiguration,
     /// The failure detector's sockets.
     Detector,
+    /// The resets of connections to dead nodes.
+    Resets,
     /// The ingress proxy's process and ports.
     Ingress,
     /// The file that records the owners of the node's ports.

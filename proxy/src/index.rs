@@ -159,6 +159,11 @@ impl Index {
         self.slices.get(key).into_iter().flat_map(BTreeMap::values)
     }
 
+    /// Returns the EndpointSlices of all Services.
+    pub fn slices(&self) -> impl Iterator<Item = &Arc<EndpointSlice>> {
+        self.slices.values().flat_map(BTreeMap::values)
+    }
+
     /// Returns the Services with this ClusterIP or endpoint address.
     pub fn with_address(&self, address: IpAddr) -> impl Iterator<Item = &Arc<Service>> {
         let entries = self

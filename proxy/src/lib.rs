@@ -26,6 +26,7 @@ pub mod ports;
 mod proxier;
 mod ranges;
 pub mod reserved;
+pub mod resets;
 pub mod rules;
 pub mod ruleset;
 pub mod status;
@@ -82,6 +83,8 @@ pub struct Options {
     pub all_node_addresses: tokio::sync::watch::Receiver<Arc<std::collections::BTreeSet<IpAddr>>>,
     /// The nodes that the failure detector cannot reach.
     pub unreachable: tokio::sync::watch::Receiver<Arc<detector::UnreachableNodes>>,
+    /// The nodes to whose pods connections may be reset; `None` if resets are off.
+    pub silent: Option<tokio::sync::watch::Receiver<Arc<resets::SilentNodes>>>,
     /// Directory for the reflectors' checkpoints, which are used while no API server responds.
     pub checkpoints: PathBuf,
     /// Keeps the DNS server's sockets open across a restart.
@@ -114,7 +117,7 @@ async fn run_components(options: Options, cancel: CancellationToken) {
         status::serve(http::wildcard_address(&options.node_addresses), &status, &cancel).await;
     }
     let proxier = proxier::Proxier::start(&options, Arc::clone(&index), status, &cancel);
-    let dns_server = dns::server::run(&options, index, &cancel);
+    let dns_server = dns::server::run(&options, Arc::clone(&index), &cancel);
     let policies = async {
         match &options.policies {
             Some(policies) => policies.run(&options.failures, &cancel).await,
@@ -128,7 +131,12 @@ async fn run_components(options: Options, cancel: CancellationToken) {
         table: ingress.table(),
         served_ports: ingress.served_ports(),
     };
+    let resets = resets::run(
+        &options,
+        resets::Sources { index, changes: proxier.reset_changes(), ingress_table: ingress.table() },
+    );
     tokio::join!(
+        cancel.run_until_cancelled(resets),
         proxier.run(&cancel),
         policies,
         dns_server,

@@ -33,6 +33,7 @@ use crate::{
     model::{EndpointSlice, Node, Service, ServicePort},
     nft, ports,
     reserved::ReservedPorts,
+    resets,
     rules::{self, NodeContext},
     ruleset::Fragment,
     status::Status,
@@ -51,6 +52,7 @@ struct PendingChanges {
     notify: Notify,
     ingress: Arc<ingress::Changes>,
     ports: Arc<ports::Ports>,
+    resets: Arc<resets::Changes>,
     status: Arc<Status>,
 }
 
@@ -62,6 +64,7 @@ impl PendingChanges {
             self.ports.service_changed(&key);
             self.dirty.lock().insert(key);
         }
+        self.resets.services_changed();
         self.notify.notify_one();
     }
 }
@@ -125,6 +128,9 @@ impl Proxier {
         let shared_index = Arc::clone(&index);
         let shared_changes = Arc::clone(&changes);
         let on_slice = move |change: &Change<EndpointSlice>| {
+            if let Some(old) = &change.old {
+                shared_changes.resets.slice_changed(old, change.new.as_deref(), Instant::now());
+            }
             let keys = shared_index.write().set_slice(
                 &change.key.name,
                 change.old.as_deref(),
@@ -198,6 +204,10 @@ impl Proxier {
         let index = Arc::clone(&self.index);
         let changes = Arc::clone(&self.pending.ingress);
         ingress::Caches { index, changes, slices: self.slices.clone(), node: self.node.clone() }
+    }
+
+    pub(crate) fn reset_changes(&self) -> Arc<resets::Changes> {
+        Arc::clone(&self.pending.resets)
     }
 
     pub(crate) async fn services_synced(&self) {

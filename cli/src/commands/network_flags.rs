@@ -80,16 +80,32 @@ pub struct NetworkFlags {
         env = "KONTIKI_DISABLE_FAILURE_DETECTION"
     )]
     disable_failure_detection: bool,
+    /// Reset TCP connections to the pods of a dead node, so that their clients reconnect [default:
+    /// true]
+    #[arg(
+        long,
+        num_args = 0..=1,
+        default_missing_value = "true",
+        env = "KONTIKI_RESET_CONNECTIONS"
+    )]
+    reset_connections: Option<bool>,
 }
 
 impl NetworkFlags {
-    pub fn disabled(&self) -> agent::Disabled {
-        agent::Disabled {
+    pub fn disabled(&self) -> Result<agent::Disabled> {
+        let can_reset = !self.disable_failure_detection && !self.disable_service_proxy;
+        ensure!(
+            can_reset || self.reset_connections != Some(true),
+            "--reset-connections has no effect with --disable-failure-detection or \
+             --disable-service-proxy"
+        );
+        Ok(agent::Disabled {
             service_proxy: self.disable_service_proxy,
             network_policy: self.disable_network_policy,
             cluster_dns: self.disable_cluster_dns,
             failure_detection: self.disable_failure_detection,
-        }
+            connection_resets: !self.reset_connections.unwrap_or(can_reset),
+        })
     }
 
     /// `None` if the node calls no plugins. The directories need not exist yet.

@@ -131,6 +131,7 @@ impl NodeFlags {
         parse_taints(&self.register_with_taints)?;
         self.process_hidden_paths()?;
         self.network.cni()?;
+        self.network.disabled()?;
         agent::check_files(
             self.kubelet_config.as_deref(),
             self.registries_file.as_deref(),
@@ -181,7 +182,7 @@ impl NodeFlags {
             cluster_dns: identity.cluster_dns,
             cluster_cidr: identity.cluster_cidr,
             cni: self.network.cni()?,
-            disabled: self.network.disabled(),
+            disabled: self.network.disabled()?,
             pod_routes: match self.pod_routes.as_str() {
                 "always" => PodRoutes::Always,
                 "never" => PodRoutes::Never,

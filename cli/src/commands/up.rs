@@ -105,6 +105,18 @@ pub struct Arguments {
         env = "KONTIKI_DISABLE_FAILURE_DETECTION"
     )]
     disable_failure_detection: Option<bool>,
+    /// Reset TCP connections to the pods of a dead node, so that their clients reconnect [default:
+    /// true]
+    #[arg(
+        long,
+        value_name = "BOOL",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true,
+        env = "KONTIKI_RESET_CONNECTIONS"
+    )]
+    reset_connections: Option<bool>,
     /// Host port of the API server [default: 6443, or a free one with --simulate-nodes]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
@@ -257,6 +269,7 @@ fn build_request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         offline: arguments.offline,
         failover_after: arguments.failover_after.map(|delay| delay.to_string()),
         disable_failure_detection: arguments.disable_failure_detection,
+        reset_connections: arguments.reset_connections,
         ..file
     }
 }

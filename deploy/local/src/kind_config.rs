@@ -82,6 +82,7 @@ impl KindCluster {
             disable_ingress: None,
             failover_after: None,
             disable_failure_detection: None,
+            reset_connections: None,
             port: self.port,
             runtime: None,
             ip_family: self.ip_family,

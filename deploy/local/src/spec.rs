@@ -295,6 +295,9 @@ pub struct ClusterSpec {
     /// The agents' `--disable-failure-detection`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disable_failure_detection: Option<bool>,
+    /// The agents' `--reset-connections`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reset_connections: Option<bool>,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// The host address of the API, and besides 127.0.0.1 of the ingress and the Services. It
@@ -367,6 +370,7 @@ impl ClusterSpec {
             disable_ingress: None,
             failover_after: None,
             disable_failure_detection: None,
+            reset_connections: None,
             port,
             listen: None,
             loopback: None,

@@ -25,6 +25,7 @@ const NLM_F_DUMP: u16 = 0x300;
 const CTA_TUPLE_ORIG: u16 = 1;
 const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
+const CTA_PROTOINFO: u16 = 4;
 const CTA_STATUS_MASK: u16 = 26;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -35,6 +36,8 @@ const CTA_IP_V6_DST: u16 = 4;
 const CTA_PROTO_NUM: u16 = 1;
 const CTA_PROTO_SRC_PORT: u16 = 2;
 const CTA_PROTO_DST_PORT: u16 = 3;
+const CTA_PROTOINFO_TCP: u16 = 1;
+const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 /// Status bit: the flow has seen traffic in the reply direction.
 const IPS_SEEN_REPLY: u32 = 1 << 1;
 const NLA_F_NESTED: u16 = 0x8000;
@@ -50,9 +53,36 @@ pub struct Flow {
     pub destination: (IpAddr, u16),
     /// Source of the reply direction: the destination after DNAT.
     pub reply_source: (IpAddr, u16),
+    /// Destination of the reply direction: the client after SNAT.
+    pub reply_destination: (IpAddr, u16),
     pub has_seen_reply: bool,
-    /// Raw attributes of the original tuple, used to delete the entry.
+    /// `None` for other protocols.
+    pub tcp_state: Option<TcpState>,
+    /// Raw attributes of the reply tuple, used to delete the entry. The original tuple could
+    /// meanwhile belong to a new connection from the same port to another endpoint.
     pub tuple: Vec<u8>,
+}
+
+/// The phase of a tracked TCP connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TcpState {
+    Connecting,
+    /// Established, or closed in only one direction.
+    Open,
+    Closed,
+}
+
+impl TcpState {
+    /// Converts the kernel's `enum tcp_conntrack`.
+    fn from_kernel(state: u8) -> Self {
+        match state {
+            // `SYN_SENT`
+            1 => Self::Connecting,
+            // `SYN_RECV`, `ESTABLISHED`, `FIN_WAIT` and `CLOSE_WAIT`
+            2..=5 => Self::Open,
+            _ => Self::Closed,
+        }
+    }
 }
 
 fn family_byte(family: Family) -> u8 {
@@ -97,7 +127,7 @@ pub fn delete_request(family: Family, flow: &Flow) -> Vec<u8> {
     let length = u16::try_from(4 + flow.tuple.len()).unwrap_or(u16::MAX);
     let mut attribute = Vec::with_capacity(4 + flow.tuple.len());
     attribute.extend_from_slice(&length.to_ne_bytes());
-    attribute.extend_from_slice(&(CTA_TUPLE_ORIG | NLA_F_NESTED).to_ne_bytes());
+    attribute.extend_from_slice(&(CTA_TUPLE_REPLY | NLA_F_NESTED).to_ne_bytes());
     attribute.extend_from_slice(&flow.tuple);
     attribute.resize(attribute.len().next_multiple_of(4), 0);
     encode_request(IPCTNL_MSG_CT_DELETE, NLM_F_ACK, family, &attribute)
@@ -192,10 +222,19 @@ fn parse_flow(bytes: &[u8]) -> Option<Flow> {
             parse_address(find_attribute(reply, CTA_TUPLE_IP)?, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
             port(find_attribute(reply, CTA_TUPLE_PROTO)?, CTA_PROTO_SRC_PORT)?,
         ),
+        reply_destination: (
+            parse_address(find_attribute(reply, CTA_TUPLE_IP)?, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+            port(find_attribute(reply, CTA_TUPLE_PROTO)?, CTA_PROTO_DST_PORT)?,
+        ),
+        tcp_state: [CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]
+            .into_iter()
+            .try_fold(bytes, find_attribute)
+            .and_then(|state| state.first().copied())
+            .map(TcpState::from_kernel),
         has_seen_reply: find_attribute(bytes, CTA_STATUS)
             .and_then(first_four_bytes)
             .is_some_and(|status| u32::from_be_bytes(status) & IPS_SEEN_REPLY != 0),
-        tuple: original.to_vec(),
+        tuple: reply.to_vec(),
     })
 }
 
@@ -234,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn parsed_flow_is_deleted_by_its_original_tuple() {
+    fn parsed_flow_is_deleted_by_its_reply_tuple() {
         let original = tuple(([10, 244, 0, 9], 4000), ([10, 96, 0, 7], 53));
         let reply = tuple(([10, 244, 0, 2], 5353), ([10, 244, 0, 9], 4000));
         let body = [
@@ -252,9 +291,9 @@ mod tests {
         assert_eq!(flow.reply_source, ("10.244.0.2".parse().unwrap(), 5353));
         let request = delete_request(Family::V4, flow);
         assert_eq!(
-            find_attribute(&request[NLMSG_HEADER_BYTES + NFGENMSG_BYTES..], CTA_TUPLE_ORIG)
+            find_attribute(&request[NLMSG_HEADER_BYTES + NFGENMSG_BYTES..], CTA_TUPLE_REPLY)
                 .unwrap(),
-            original
+            reply
         );
     }
 

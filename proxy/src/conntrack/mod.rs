@@ -1,6 +1,7 @@
 //! Deletes conntrack entries that point to removed endpoints. Otherwise a UDP client that keeps
 //! sending would reach the removed endpoint forever, and so would a TCP client that reuses the
-//! source port of a recent unanswered connection attempt. Established connections end on their own.
+//! source port of a recent unanswered connection attempt. Established connections are left to
+//! `resets`.
 //!
 //! A pure function finds the stale entries from the Services' current endpoints; they are deleted
 //! over netlink.
@@ -14,7 +15,8 @@ use std::{
     net::IpAddr,
 };
 
-pub use self::message::Flow;
+pub use self::message::{Flow, TcpState};
+pub(crate) use self::socket::Socket;
 use crate::endpoints::Family;
 
 /// IP protocol number, address and port of a Service. A node port has no address.
@@ -92,10 +94,12 @@ pub fn host_port_frontends(node_addresses: &[IpAddr], ports: &[HostPort]) -> Fro
 
 /// Deletes stale flows and returns their number. Performs blocking netlink I/O.
 pub fn delete_stale(family: Family, frontends: &Frontends) -> std::io::Result<usize> {
-    let mut socket = socket::Socket::open()?;
+    let mut socket = Socket::open()?;
     let only_unreplied = frontends.keys().all(|(protocol, ..)| *protocol == TCP);
-    let flows = socket.dump_flows(family, only_unreplied)?;
-    let stale: Vec<Flow> = flows.into_iter().filter(|flow| is_stale(flow, frontends)).collect();
+    let mut stale = Vec::new();
+    socket.dump_flows(family, only_unreplied, |flow| {
+        stale.extend(is_stale(&flow, frontends).then_some(flow));
+    })?;
     for flow in &stale {
         socket.delete(family, flow)?;
     }
@@ -118,7 +122,9 @@ mod tests {
             protocol: UDP,
             destination: socket_address(to),
             reply_source: socket_address(reply_source),
+            reply_destination: socket_address("10.244.0.9:4000"),
             has_seen_reply: true,
+            tcp_state: None,
             tuple: Vec::new(),
         }
     }

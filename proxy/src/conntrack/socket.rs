@@ -64,14 +64,16 @@ impl Socket {
         }
     }
 
-    /// Lists the flows of an IP family. Older kernels ignore `only_unreplied` and return all
-    /// flows.
-    pub fn dump_flows(&mut self, family: Family, only_unreplied: bool) -> io::Result<Vec<Flow>> {
-        let mut flows = Vec::new();
-        match self
-            .request(&message::dump_request(family, only_unreplied), |flow| flows.push(flow))?
-        {
-            0 => Ok(flows),
+    /// Passes each flow of an IP family to `on_flow`. Older kernels ignore `only_unreplied` and
+    /// return all flows.
+    pub fn dump_flows(
+        &mut self,
+        family: Family,
+        only_unreplied: bool,
+        on_flow: impl FnMut(Flow),
+    ) -> io::Result<()> {
+        match self.request(&message::dump_request(family, only_unreplied), on_flow)? {
+            0 => Ok(()),
             errno => Err(io::Error::from_raw_os_error(-errno)),
         }
     }

@@ -5,6 +5,7 @@
 
 mod persisted;
 mod ring;
+mod silence;
 #[cfg(test)]
 mod simulation;
 mod sockets;
@@ -31,6 +32,8 @@ pub struct Members {
     pub self_address: Ipv4Addr,
     /// The other nodes' addresses.
     pub peers: Vec<Ipv4Addr>,
+    /// The peers whose Node is not Ready.
+    pub not_ready: BTreeSet<Ipv4Addr>,
     /// The size of a full-size probe.
     pub mtu: usize,
 }
@@ -43,9 +46,12 @@ pub struct Verdicts {
     pub is_icmp_working: bool,
     /// The peers that get no new connections from this node.
     pub unreachable: BTreeSet<Ipv4Addr>,
+    /// The unreachable peers that have not responded for three seconds, during which this node's
+    /// timers were on time and it did not suspect itself. Connections to their pods may be reset.
+    pub silent: BTreeSet<Ipv4Addr>,
     /// The monitored peers that neither direct nor indirect probes reach, each with a lower bound
     /// on how long it has been unresponsive. The duration is `None` while most monitored peers are
-    /// unresponsive, which suggests a fault on this node.
+    /// unresponsive, not counting those known to be down, which suggests a fault on this node.
     pub lost: BTreeMap<Ipv4Addr, Option<Duration>>,
     /// The monitored peers that full-size probes do not reach. The value is true if small probes
     /// still reach the peer.

@@ -1,6 +1,9 @@
 //! A seeded simulation of detectors on a network with loss, latency, pauses and one-way partitions.
 //! Its clock is virtual.
 
+mod resets;
+mod sequences;
+
 use std::{
     collections::{BTreeSet, VecDeque},
     net::Ipv4Addr,
@@ -32,6 +35,8 @@ struct Node {
     /// The time at which the paused agent resumes. During the pause, the node's kernel still
     /// responds to probes and queues packets.
     resumes_at: u64,
+    /// When the agent started, which is zero on its detector's clock.
+    started_at: u64,
     next_tick: u64,
     inbox: Vec<(usize, Packet)>,
     packets_sent: usize,
@@ -50,6 +55,8 @@ struct Cluster {
     /// far. `lost` holds every node that was reported as lost.
     verdicts: BTreeSet<(usize, usize)>,
     lost: BTreeSet<usize>,
+    /// Every (observer, subject) pair in which the observer has been allowed to reset connections.
+    resets: BTreeSet<(usize, usize)>,
     random: SmallRng,
 }
 
@@ -62,6 +69,7 @@ impl Cluster {
             detector: Detector::new(address(node), ring.clone(), &BTreeSet::new(), random.random()),
             is_running: true,
             resumes_at: 0,
+            started_at: 0,
             next_tick: random.random_range(0..200),
             inbox: Vec::new(),
             packets_sent: 0,
@@ -79,6 +87,7 @@ impl Cluster {
             should_drop: |_, _, _| false,
             verdicts,
             lost,
+            resets: BTreeSet::new(),
             random,
         }
     }
@@ -103,6 +112,9 @@ impl Cluster {
 
     fn step(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
+        if self.now < node.started_at {
+            node.inbox.clear();
+        }
         if !node.is_running
             || self.now < node.resumes_at
             || (self.now < node.next_tick && node.inbox.is_empty())
@@ -113,11 +125,12 @@ impl Cluster {
             .drain(..)
             .for_each(|(from, packet)| node.detector.receive(address(from), packet));
         if self.now >= node.next_tick {
-            node.detector.tick(Duration::from_millis(self.now));
+            node.detector.tick(Duration::from_millis(self.now - node.started_at));
             node.next_tick = self.now + 100;
             let verdicts = node.detector.verdicts();
             self.verdicts
                 .extend(verdicts.unreachable.into_iter().map(|peer| (node_index, index(peer))));
+            self.resets.extend(verdicts.silent.iter().map(|peer| (node_index, index(*peer))));
             self.lost.extend(
                 verdicts
                     .lost
@@ -144,6 +157,18 @@ impl Cluster {
         }
     }
 
+    /// Restarts a node's agent, which takes `downtime` milliseconds and keeps the saved state.
+    fn restart_agent(&mut self, node_index: usize, ring: &Ring, downtime: u64) {
+        let node = &mut self.nodes[node_index];
+        let unreachable = node.detector.verdicts().unreachable;
+        let known_down = node.detector.known_down();
+        node.detector =
+            Detector::new(address(node_index), ring.clone(), &unreachable, self.random.random());
+        node.detector.restore_known_down(&known_down);
+        node.started_at = self.now + downtime;
+        node.resumes_at = node.started_at;
+    }
+
     /// The number of running nodes that send no traffic to `subject`.
     fn count_avoiding(&self, subject: usize) -> usize {
         self.nodes
@@ -165,6 +190,12 @@ fn clusters(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
         .into_iter()
         .filter(move |(size, _)| *size <= size_max);
     sizes.flat_map(|(size, seeds)| (0..seeds).map(move |seed| (size, Cluster::new(size, seed))))
+}
+
+/// Like [`clusters`], but begins with the smallest sizes in which a node can suspect itself.
+fn clusters_from_three(size_max: usize) -> impl Iterator<Item = (usize, Cluster)> {
+    let seeded = |size| (0..20).map(move |seed| (size, Cluster::new(size, seed)));
+    [3, 4].into_iter().flat_map(seeded).chain(clusters(size_max))
 }
 
 #[test]

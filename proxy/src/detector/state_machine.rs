@@ -18,7 +18,7 @@ use std::{
 use kontiki_backoff::Exponential;
 use rand::{SeedableRng, rngs::SmallRng};
 
-use super::{Verdicts, ring::Ring};
+use super::{Verdicts, ring::Ring, silence::Silence};
 
 /// The interval between calls to [`Detector::tick`].
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -94,6 +94,10 @@ struct Peer {
     probed_at: Duration,
     unresponsive_since: Duration,
     is_unreachable: bool,
+    /// Whether the peer's failure is known not to be this node's own. Such a peer says nothing
+    /// about the next failure.
+    is_known_down: bool,
+    silence: Silence,
     responsive_since: Option<Duration>,
     /// Consecutive failures that followed a recovery within [`FLAP_TTL`].
     flaps: u32,
@@ -133,6 +137,8 @@ pub struct Detector {
     rng: SmallRng,
     /// See [`Packet::Booting`].
     pub is_booting: bool,
+    /// The peers whose Node is not Ready.
+    pub not_ready: BTreeSet<Ipv4Addr>,
     /// The packets to send, with their destinations.
     pub outbox: Vec<(Ipv4Addr, Packet)>,
 }
@@ -161,6 +167,7 @@ impl Detector {
             overloaded_until: Duration::ZERO,
             rng: SmallRng::seed_from_u64(seed),
             is_booting: false,
+            not_ready: BTreeSet::new(),
             outbox: Vec::new(),
         }
     }
@@ -179,6 +186,19 @@ impl Detector {
         self.ring.after(self.self_address).filter(|peer| !self.unverified.contains(peer))
     }
 
+    /// Returns the peers that do not count when this node decides whether to suspect itself.
+    pub fn known_down(&self) -> BTreeSet<Ipv4Addr> {
+        let known_down = self.peers.iter().filter(|(_, peer)| peer.is_known_down);
+        known_down.map(|(address, _)| *address).collect()
+    }
+
+    /// Restores the previous process's [`Self::known_down`].
+    pub fn restore_known_down(&mut self, known_down: &BTreeSet<Ipv4Addr>) {
+        for (address, peer) in &mut self.peers {
+            peer.is_known_down = known_down.contains(address);
+        }
+    }
+
     /// Advances the detector by one tick. The caller must first deliver all received packets. `now`
     /// is monotonic and starts at zero.
     pub fn tick(&mut self, now: Duration) {
@@ -187,6 +207,10 @@ impl Detector {
             self.overloaded_until = now + OVERLOAD_TTL;
         } else {
             self.count_misses();
+            self.mark_known_down();
+        }
+        if is_late || !self.is_icmp_working() || self.suspects_most_peers() {
+            self.peers.values_mut().for_each(|peer| peer.silence = Silence::default());
         }
         self.select_monitored();
         if self.ticks.is_multiple_of(SLOW_PERIOD_TICKS) {
@@ -239,7 +263,7 @@ impl Detector {
     }
 
     pub fn verdicts(&self) -> Verdicts {
-        if self.self_probe_misses > 2 {
+        if !self.is_icmp_working() {
             return Verdicts::default();
         }
         let is_confident = !self.suspects_most_peers();
@@ -263,11 +287,21 @@ impl Detector {
                 .filter(|(_, peer)| peer.is_unreachable)
                 .map(|(address, _)| *address)
                 .collect(),
+            silent: self
+                .peers
+                .iter()
+                .filter(|(_, peer)| peer.is_down() && peer.silence.is_confirmed())
+                .map(|(address, _)| *address)
+                .collect(),
             lost: lost.map(|(address, peer)| (address, unresponsive_for(peer))).collect(),
             failed_paths: failed
                 .map(|(address, peer)| (address, peer.misses < REPORT_MISSES))
                 .collect(),
         }
+    }
+
+    fn is_icmp_working(&self) -> bool {
+        self.self_probe_misses <= 2
     }
 
     fn monitored(&self) -> impl Iterator<Item = (Ipv4Addr, &Peer)> {
@@ -276,12 +310,29 @@ impl Detector {
 
     /// Whether most of the verified, monitored peers are unresponsive, which suggests a fault on
     /// this node. A single unresponsive peer never counts as a majority, so that detection works in
-    /// a two-node cluster.
+    /// a two-node cluster. Peers that are known to be down are left out.
     fn suspects_most_peers(&self) -> bool {
-        let verified =
-            || self.monitored().filter(|(address, _)| !self.unverified.contains(address));
-        let unresponsive = verified().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
-        unresponsive > 1 && 2 * unresponsive > verified().count()
+        let counted = || {
+            self.monitored()
+                .filter(|(address, peer)| !peer.is_known_down && !self.unverified.contains(address))
+        };
+        let unresponsive = counted().filter(|(_, peer)| peer.misses >= REPORT_MISSES).count();
+        unresponsive > 1 && 2 * unresponsive > counted().count()
+    }
+
+    /// A peer is known to be down if it failed while most others responded, or if its Node is not
+    /// Ready and another peer responds. Readiness alone is no evidence: a server that is cut off
+    /// marks all other Nodes as not Ready.
+    fn mark_known_down(&mut self) {
+        let is_confident = !self.suspects_most_peers();
+        let reaches_a_peer =
+            self.monitored().any(|(_, peer)| peer.misses == 0 && !peer.probed_at.is_zero());
+        for (address, peer) in &mut self.peers {
+            // The additional miss leaves time to notice peers that failed at the same moment.
+            let has_stayed_down = peer.is_unreachable && peer.misses > UNREACHABLE_MISSES;
+            peer.is_known_down |= has_stayed_down
+                && (is_confident || (reaches_a_peer && self.not_ready.contains(address)));
+        }
     }
 
     /// Marks a peer as suspected and returns its state. Returns `None` for this node, a non-member
@@ -312,6 +363,8 @@ impl Detector {
         peer.is_suspected = false;
         peer.is_probe_pending = false;
         peer.misses = 0;
+        peer.is_known_down = false;
+        peer.silence = Silence::default();
         self.outbox.extend(
             std::mem::take(&mut peer.requesters)
                 .into_iter()
@@ -337,6 +390,10 @@ impl Detector {
             }
             peer.is_probe_pending = false;
             peer.misses = peer.misses.saturating_add(1);
+            // A probe from before a late tick must not start the silence.
+            if self.now <= peer.probed_at + TICK_GAP_MAX {
+                peer.silence.record_miss(peer.probed_at);
+            }
             peer.is_suspected = !self.unverified.contains(address);
             if peer.misses >= REPORT_MISSES {
                 peer.responsive_since = None;
@@ -403,6 +460,7 @@ impl Detector {
         let priority = |(address, peer): (&Ipv4Addr, &Peer)| {
             let is_monitored = self.monitored.contains(address);
             let (period, progress) = match () {
+                () if peer.is_down() && peer.silence.is_confirming(self.now) => (1, 0),
                 () if peer.is_down() || self.unverified.contains(address) => (SLOW_PERIOD_TICKS, 0),
                 () if peer.is_suspected || peer.is_unreachable => (1, 1 + peer.misses),
                 () if is_monitored => (MONITOR_PERIOD_TICKS, 0),
@@ -430,7 +488,7 @@ impl Detector {
             peer.probed_at = self.now;
             self.outbox.push((address, Packet::Probe));
             let misses = if peer.is_suspected { peer.misses } else { 0 };
-            if misses > 0 && !peer.is_down() {
+            if misses > 0 && (!peer.is_down() || peer.silence.is_confirming(self.now)) {
                 self.outbox.push((address, Packet::Probe));
             }
             if misses > 1 || peer.is_unreachable {

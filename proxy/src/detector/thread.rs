@@ -41,6 +41,8 @@ pub struct Options {
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct State {
     unreachable: BTreeSet<Ipv4Addr>,
+    #[serde(default)]
+    known_down: BTreeSet<Ipv4Addr>,
     has_run_pods: bool,
 }
 
@@ -91,6 +93,7 @@ impl Options {
             &state.unreachable,
             rand::random(),
         );
+        detector.restore_known_down(&state.known_down);
         let start = Instant::now();
         let mut next_tick = Duration::ZERO;
         let mut next_save = Duration::ZERO;
@@ -107,6 +110,7 @@ impl Options {
                     return;
                 };
                 detector.set_members(members.peers.into_iter().collect());
+                detector.not_ready = members.not_ready;
                 mtu = members.mtu;
             }
             detector.is_booting = !state.has_run_pods && !*self.has_pods.borrow();
@@ -122,6 +126,7 @@ impl Options {
                     next_save = now + SAVE_INTERVAL;
                     state.set(State {
                         unreachable: verdicts.unreachable,
+                        known_down: detector.known_down(),
                         has_run_pods: !detector.is_booting,
                     });
                     verified.set(detector.verified().collect());

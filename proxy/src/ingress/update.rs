@@ -29,6 +29,13 @@ pub struct ShardRecord {
     json: Box<RawValue>,
 }
 
+impl ShardRecord {
+    /// The Services that the shard's routes forward to.
+    pub fn backends(&self) -> impl Iterator<Item = &Key> {
+        self.services.iter().map(|(key, _)| key)
+    }
+}
+
 impl TryFrom<Value> for ShardRecord {
     type Error = anyhow::Error;
 

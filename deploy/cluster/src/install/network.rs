@@ -13,7 +13,8 @@ use serde::{
 
 use super::command;
 
-const TABLES: [&str; 4] = ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods"];
+const TABLES: [&str; 5] =
+    ["kontiki", "kontiki-policies", "kontiki-host-ports", "kontiki-pods", "kontiki-resets"];
 /// Marks the node's rules in the output of `iptables -S`.
 const IPTABLES_COMMENT: &str = " --comment kontiki-pods ";
 /// Number of cleanup passes. A deletion can fail if the kernel removes the object concurrently, for

@@ -44,6 +44,13 @@ pub fn resolve(paths: &Paths, request: Request, sources: &RegistrySources) -> Re
         !fails_over || spec.disable_failure_detection != Some(true),
         "--failover-after has no effect with --disable-failure-detection"
     );
+    let can_reset =
+        spec.disable_failure_detection != Some(true) && !spec.settings.disable_service_proxy;
+    ensure!(
+        can_reset || spec.reset_connections != Some(true),
+        "--reset-connections has no effect with --disable-failure-detection or without the Service \
+         proxy: pass --reset-connections=false"
+    );
     match stored {
         Some(stored) => {
             check_existing(paths, &stored, &spec)?;
@@ -134,6 +141,7 @@ pub(super) fn check_existing(
                 "disable-failure-detection",
                 spec.disable_failure_detection.unwrap_or(false).to_string(),
             ),
+            ("reset-connections", spec.reset_connections.unwrap_or(true).to_string()),
             ("failover-after", spec.failover_after.as_deref().unwrap_or("never").to_owned()),
         ]
     };

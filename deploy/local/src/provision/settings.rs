@@ -173,5 +173,8 @@ fn network_flags(spec: &ClusterSpec) -> Value {
     if let Some(is_disabled) = spec.disable_failure_detection {
         flags["disable-failure-detection"] = json!(is_disabled);
     }
+    if let Some(is_enabled) = spec.reset_connections {
+        flags["reset-connections"] = json!(is_enabled);
+    }
     flags
 }

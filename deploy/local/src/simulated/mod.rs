@@ -33,6 +33,7 @@ pub(crate) fn check(spec: &ClusterSpec) -> Result<()> {
         ("--ip-family", spec.ip_family != IpFamily::Ipv4),
         ("--max-agents", spec.max_agents.is_some()),
         ("--enable-process-runtime", spec.process_runtime == Some(true)),
+        ("--reset-connections", spec.reset_connections == Some(true)),
         ("--failover-after", spec.failover_after.as_ref().is_some_and(|delay| delay != "never")),
     ];
     match settings.into_iter().find(|(_, is_set)| *is_set) {

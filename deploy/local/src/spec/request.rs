@@ -42,6 +42,8 @@ pub struct Request {
     pub failover_after: Option<String>,
     /// Defaults to false in a new cluster.
     pub disable_failure_detection: Option<bool>,
+    /// Defaults to true in a new cluster.
+    pub reset_connections: Option<bool>,
     /// Per-node settings, by node name.
     pub extras: Option<BTreeMap<String, NodeExtras>>,
     /// Cluster-wide settings.
@@ -83,6 +85,7 @@ impl Request {
             disable_failure_detection: self
                 .disable_failure_detection
                 .or(base.disable_failure_detection),
+            reset_connections: self.reset_connections.or(base.reset_connections),
             listen: self.listen.or(base.listen),
             settings,
             extras,

@@ -28,13 +28,15 @@ pub const RENEWAL: &str = "CertificateRenewalFailing";
 pub const DISK: &str = "DiskNearlyFull";
 pub const POD_NETWORK: &str = "PodNetworkFailing";
 pub const DETECTOR: &str = "FailureDetectorFailing";
+pub const RESETS: &str = "ConnectionResetsFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
-const CONDITION_TYPES: [&str; 11] = [
+const CONDITION_TYPES: [&str; 12] = [
     INGRESS,
     APPARMOR,
     DETECTOR,
+    RESETS,
     POD_NETWORK,
     SERVICES,
     POLICIES,
@@ -136,6 +138,7 @@ impl Reporter {
             | Component::ListeningSockets => (SERVICES, error),
             Component::Policies => (POLICIES, error),
             Component::Detector => (DETECTOR, error),
+            Component::Resets => (RESETS, error),
             Component::Ingress => (INGRESS, error),
             Component::DnsServer => (DNS, error),
             Component::DnsConfiguration => (DNS_CONFIGURATION, error),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use kontiki_api::resources::NODES;
+use kontiki_api::{cidr::Cidr, resources::NODES};
 use kontiki_backoff::Exponential;
 use kontiki_client::{Client, Patch, https::HttpsTransport};
 use kontiki_controllers::failover::{REPORT_ANNOTATION, Report};
@@ -20,6 +20,7 @@ use kontiki_kubelet::network::routes::{
 use kontiki_proxy::{
     detector::{self, Members, Persisted, UnreachableNodes, Verdicts},
     failures::Failures,
+    resets::{SilentNode, SilentNodes},
 };
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -56,6 +57,8 @@ pub(super) struct FailureDetection {
     pub failures: Failures,
     /// Publishes the unreachable nodes to the proxy.
     pub unreachable: watch::Sender<Arc<UnreachableNodes>>,
+    /// Publishes the nodes to whose pods the proxy may reset connections.
+    pub silent: watch::Sender<Arc<SilentNodes>>,
 }
 
 impl FailureDetection {
@@ -84,8 +87,10 @@ impl FailureDetection {
         let report = watch::Sender::new((!options.disabled.failure_detection).then(Report::new));
         let reporter =
             send_reports(self.client.clone(), options.node_name.clone(), report.subscribe());
-        let work =
-            futures::future::join(reporter, self.forward(avoided, members, verdicts, report));
+        let cluster_cidrs =
+            options.cluster_cidr.split(',').filter_map(|range| Cidr::parse(range.trim())).collect();
+        let forward = self.forward(avoided, members, verdicts, report, cluster_cidrs);
+        let work = futures::future::join(reporter, forward);
         tokio::spawn(cancel.clone().run_until_cancelled_owned(work));
         Ok(())
     }
@@ -98,6 +103,7 @@ impl FailureDetection {
         members: watch::Sender<Option<Members>>,
         mut verdicts: watch::Receiver<Option<Verdicts>>,
         report: watch::Sender<Option<Report>>,
+        cluster_cidrs: Vec<Cidr>,
     ) {
         let mut targets = self.pod_network.targets.subscribe();
         let mut deleted = BTreeMap::new();
@@ -105,14 +111,20 @@ impl FailureDetection {
             let current = verdicts.borrow().clone();
             if let Some(targets) = &*targets.borrow() {
                 let peers = targets.peers.keys().copied().collect();
+                let not_ready = targets.peers.iter().filter(|(_, peer)| !peer.is_ready);
+                let not_ready = not_ready.map(|(address, _)| *address).collect();
                 let mtu = targets.mtu.unwrap_or(MTU_MIN) as usize;
                 publish(
                     &members,
-                    Some(Members { self_address: targets.local_address, peers, mtu }),
+                    Some(Members { self_address: targets.local_address, peers, not_ready, mtu }),
                 );
                 if let Some(verdicts) = current.as_ref().filter(|_| report.borrow().is_some()) {
                     deleted = deleted_nodes(targets, &avoided, &deleted, Instant::now());
                     self.avoid(unreachable_nodes(targets, verdicts, &deleted), &mut avoided);
+                    let previous = Arc::clone(&self.silent.borrow());
+                    let silent =
+                        silent_nodes(targets, verdicts, &cluster_cidrs, &previous, &deleted);
+                    publish(&self.silent, Arc::new(silent));
                     publish(&report, Some(build_report(targets, verdicts)));
                 }
             }
@@ -169,6 +181,26 @@ fn unreachable_nodes(
         names: nodes().map(|node| &node.name).chain(deleted.keys()).cloned().collect(),
         addresses: nodes().flat_map(|node| node.addresses.clone()).collect(),
     }
+}
+
+/// A node that was silent when its Node was deleted stays so, because the removal of its pods
+/// follows the deletion.
+fn silent_nodes(
+    targets: &Targets,
+    verdicts: &Verdicts,
+    cluster_cidrs: &[Cidr],
+    previous: &SilentNodes,
+    deleted: &DeletedNodes,
+) -> SilentNodes {
+    let mut nodes = previous.clone();
+    nodes.retain(|name, _| deleted.contains_key(name));
+    for peer in verdicts.silent.iter().filter_map(|address| targets.peers.get(address)) {
+        let pod_cidrs =
+            if peer.pod_cidrs.is_empty() { cluster_cidrs.to_vec() } else { peer.pod_cidrs.clone() };
+        nodes
+            .insert(peer.name.clone(), SilentNode { addresses: peer.addresses.clone(), pod_cidrs });
+    }
+    nodes
 }
 
 fn build_report(targets: &Targets, verdicts: &Verdicts) -> Report {

@@ -112,6 +112,7 @@ pub async fn run_with(
     let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
     let failures = Failures::default();
     let unreachable = watch::Sender::default();
+    let silent = watch::Sender::default();
     let detection = detection::FailureDetection {
         client: client.clone(),
         transport,
@@ -119,6 +120,7 @@ pub async fn run_with(
         has_pods: health.pods_synced.subscribe(),
         failures: failures.clone(),
         unreachable: unreachable.clone(),
+        silent: silent.clone(),
     };
     detection.start(&options, &cancel)?;
     let capacity = capacity(&hierarchies, &options.data_dir, configuration.pods_max);
@@ -209,6 +211,7 @@ pub async fn run_with(
         ports: port_owners,
         all_node_addresses: pod_network.node_addresses.subscribe(),
         unreachable: unreachable.subscribe(),
+        silent: (!options.disabled.connection_resets).then(|| silent.subscribe()),
         checkpoints: checkpoints.clone(),
         dns_sockets: SocketHolder { directory: options.run_dir, program: options.shim },
         failures,

@@ -25,6 +25,8 @@ pub struct Disabled {
     /// Disables acting on the failure detector's results. The detector still checks the pod
     /// network.
     pub failure_detection: bool,
+    /// The resets of TCP connections to the pods of dead nodes.
+    pub connection_resets: bool,
 }
 
 /// Configuration of an agent.

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use kontiki_api::cidr::Cidr;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::json;
 
@@ -136,6 +137,10 @@ impl Node {
             .iter()
             .filter(move |entry| entry.kind == kind)
             .filter_map(|entry| entry.address.parse().ok())
+    }
+
+    pub fn pod_cidrs(&self) -> Vec<Cidr> {
+        self.spec.pod_cidrs.iter().filter_map(|range| Cidr::parse(range)).collect()
     }
 
     /// The node's pod CIDRs in the IP families of `addresses`.

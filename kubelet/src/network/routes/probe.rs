@@ -6,6 +6,8 @@ use std::{
     net::{IpAddr, Ipv4Addr},
 };
 
+use kontiki_api::cidr::Cidr;
+
 use super::{Mode, mode::USE_VXLAN, plan::Node};
 
 /// The nodes to probe. With built-in pod routes, a node is probed at the first address of its pod
@@ -27,7 +29,9 @@ pub struct Target {
     pub name: String,
     /// The node's `InternalIP` addresses.
     pub addresses: Vec<IpAddr>,
-    is_ready: bool,
+    /// Empty if another program connects the nodes' pods, because it may assign other addresses.
+    pub pod_cidrs: Vec<Cidr>,
+    pub is_ready: bool,
     tunnel: Option<Mode>,
 }
 
@@ -57,7 +61,9 @@ impl Targets {
             |(node, address, tunnel)| {
                 let name = node.name().to_owned();
                 let addresses = node.addresses("InternalIP").collect();
-                Some((v4(address)?, Target { name, addresses, is_ready: node.is_ready(), tunnel }))
+                let pod_cidrs = if mtu.is_some() { node.pod_cidrs() } else { Vec::new() };
+                let is_ready = node.is_ready();
+                Some((v4(address)?, Target { name, addresses, pod_cidrs, is_ready, tunnel }))
             },
         );
         Some(Self { local_address: v4(local_address)?, peers: peers.collect(), mtu })

@@ -23,7 +23,7 @@ struct ProblemCondition {
     remedy: &'static str,
 }
 
-const CONDITIONS: [ProblemCondition; 12] = [
+const CONDITIONS: [ProblemCondition; 13] = [
     ProblemCondition {
         kind: conditions::APPARMOR,
         description: "pods that request AppArmor run unconfined",
@@ -33,6 +33,12 @@ const CONDITIONS: [ProblemCondition; 12] = [
         kind: conditions::DETECTOR,
         description: "the node cannot detect failed nodes",
         remedy: "stop the program that has the port",
+    },
+    ProblemCondition {
+        kind: conditions::RESETS,
+        description: "the node cannot reset connections to the pods of dead nodes",
+        remedy: "fix the cause, which the node notices by itself, or start it with \
+                 --reset-connections=false",
     },
     ProblemCondition {
         kind: "MemoryPressure",
