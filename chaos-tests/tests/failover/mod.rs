@@ -5,6 +5,7 @@ mod alone;
 mod ingress;
 mod owners;
 mod pods;
+mod resets;
 mod traffic;
 
 use std::{
@@ -45,6 +46,7 @@ pub fn cases() -> Vec<Case> {
         ("ingress", ingress::TESTS),
         ("owners", owners::TESTS),
         ("pods", pods::TESTS),
+        ("resets", resets::TESTS),
         ("traffic", traffic::TESTS),
     ])
 }

@@ -46,7 +46,8 @@ fn reaches_a_pod(socket: &UdpSocket) -> Result<()> {
 }
 
 fn kinds_of_service(host: &Host) -> Result<()> {
-    let fleet = Fleet::start(host, (1, ""), (2, ""))?;
+    // Without resets, the established connection shows that steering leaves it alone.
+    let fleet = Fleet::start(host, (1, "--reset-connections=false"), (2, ""))?;
     let client = fleet.machines[0].network()?;
     let sticky =
         service("sticky", json!({ "clusterIP": "10.96.0.81", "sessionAffinity": "ClientIP" }));
