@@ -11,8 +11,14 @@ use kontiki_local::chaos::{
     run::{self, Options},
     scenario::SCENARIOS,
 };
-use kontiki_local::{access, paths::Paths};
+use kontiki_local::{
+    access,
+    faults::disk::{self, DiskFault},
+    paths::Paths,
+};
 use tokio::signal::unix::{SignalKind, signal};
+
+use super::node::NodeIdentity;
 
 /// Subcommands of `kontiki chaos`.
 #[derive(clap::Subcommand)]
@@ -22,6 +28,15 @@ pub enum Command {
     /// Run a scenario and print a timeline; fail if the cluster does not recover, loses an
     /// acknowledged write or exceeds a limit of the file
     Run(Arguments),
+    /// Apply a disk fault to a node until standard input closes
+    #[command(hide = true)]
+    TraceDisk {
+        #[command(flatten)]
+        node: NodeIdentity,
+        /// The fault [default: only check that it is possible]
+        #[arg(long)]
+        fault: Option<DiskFault>,
+    },
 }
 
 /// Flags of `kontiki chaos run`.
@@ -59,6 +74,9 @@ pub fn run(command: Command) -> Result<ExitCode> {
                 output::line(format_args!("{:<12} {}", scenario.name, scenario.description))?;
             }
             return Ok(ExitCode::SUCCESS);
+        }
+        Command::TraceDisk { node, fault } => {
+            return disk::run_tracer(&node.cluster, &node.node, fault).map(|()| ExitCode::SUCCESS);
         }
         Command::Run(arguments) => arguments,
     };

@@ -2,6 +2,9 @@
 //!
 //! A fault is a signal to the node's processes, a marker file that the supervisor reads, or
 //! nftables rules in the node's network namespace. The host's configuration does not change.
+//! [`disk`] has the faults of a node's disk.
+
+pub mod disk;
 
 use std::{
     fmt,

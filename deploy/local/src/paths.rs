@@ -137,7 +137,7 @@ impl Paths {
     /// The entries of the cluster's directory in deletion order: derived files before their
     /// sources.
     #[must_use]
-    pub fn owned_entries(&self) -> [PathBuf; 15] {
+    pub fn owned_entries(&self) -> [PathBuf; 16] {
         [
             self.nodes(),
             self.preserved_data(),
@@ -149,6 +149,7 @@ impl Paths {
             self.closed_ports(),
             self.localhost_owners(),
             self.chaos_lock(),
+            self.disk_faults(),
             self.supervisor_log(),
             self.supervisor_lock(),
             self.holder_lock(),
@@ -161,6 +162,18 @@ impl Paths {
     #[must_use]
     pub fn chaos_lock(&self) -> PathBuf {
         self.root.join("chaos.lock")
+    }
+
+    /// Directory of the [`Self::disk_fault_lock`] files.
+    #[must_use]
+    pub fn disk_faults(&self) -> PathBuf {
+        self.root.join("disk-faults")
+    }
+
+    /// The locked PID file of the process that applies a node's disk fault.
+    #[must_use]
+    pub fn disk_fault_lock(&self, node: &str) -> PathBuf {
+        self.disk_faults().join(format!("{node}.pid"))
     }
 
     /// The namespace that has each Service port on the host's 127.0.0.1.

@@ -93,6 +93,8 @@ pub(super) fn stop_containers(
     let Some(init) = faults::init_pid(paths, node).filter(|_| !paths.is_simulated()) else {
         return Ok(AgentState::Absent);
     };
+    // The containers need a working disk to save their state.
+    faults::disk::end(paths, node)?;
     // This check also protects the host's own agent: an init sees the host's /run until it has set
     // up the node.
     if agent_pids(paths, node)?.is_empty() && pod_processes(paths, node)?.is_empty() {
@@ -198,6 +200,21 @@ fn read_pods(paths: &Paths, node: &Node, reason: StopReason) -> Result<ApiPods> 
     })
 }
 
+/// Connects to a node's container runtime. `run_root` is the node's /run.
+pub(super) async fn connect_runtime(
+    paths: &Paths,
+    node: &Node,
+    run_root: &Path,
+) -> Result<Runtime> {
+    if provision::read_spec(paths)?.runtime != spec::Runtime::Containerd {
+        return Ok(Runtime::embedded(&run_root.join("kontiki")));
+    }
+    let socket = run_root.join(Path::new(containerd::SOCKET).strip_prefix("/run")?);
+    let endpoint = socket.to_string_lossy().parse().map_err(anyhow::Error::msg)?;
+    let kubelet_root = paths.kubelet(&node.name);
+    Ok(Runtime::Cri(Runtime::cri(endpoint, Hierarchies::detect("")?, &kubelet_root).await))
+}
+
 /// `run_root` is the node's /run. The hooks run in the node's network namespace, which has the
 /// routes to its pods.
 fn terminate(
@@ -207,19 +224,13 @@ fn terminate(
     api_pods: ApiPods,
     timeout: Duration,
 ) -> Result<()> {
-    let uses_containerd = provision::read_spec(paths)?.runtime == spec::Runtime::Containerd;
     let periods = grace_period::configured_periods(paths, &node.name);
     let kubelet_root = paths.kubelet(&node.name);
     let namespace = faults::network_namespace(paths, node)?;
     let node = node.clone();
+    let paths = paths.clone();
     link::run_in_namespace(&namespace, async move |_| {
-        let runtime = if uses_containerd {
-            let socket = run_root.join(Path::new(containerd::SOCKET).strip_prefix("/run")?);
-            let endpoint = socket.to_string_lossy().parse().map_err(anyhow::Error::msg)?;
-            Runtime::Cri(Runtime::cri(endpoint, Hierarchies::detect("")?, &kubelet_root).await)
-        } else {
-            Runtime::embedded(&run_root.join("kontiki"))
-        };
+        let runtime = connect_runtime(&paths, &node, &run_root).await?;
         let progress = |message: &str| report(&node, message);
         let termination = Termination {
             runtime: &runtime,
