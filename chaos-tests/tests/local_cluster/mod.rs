@@ -19,6 +19,7 @@ mod processes;
 mod registries;
 mod routing;
 mod sandbox_teardown;
+mod scenario_files;
 mod tutorial;
 mod vertical_autoscaler;
 mod workloads;
@@ -45,6 +46,7 @@ const SUITES: &[(&str, &[(&str, Test)])] = &[
     ("registries", registries::TESTS),
     ("routing", routing::TESTS),
     ("sandbox_teardown", sandbox_teardown::TESTS),
+    ("scenario_files", scenario_files::TESTS),
     ("tutorial", tutorial::TESTS),
     ("vertical_autoscaler", vertical_autoscaler::TESTS),
     ("workloads", workloads::TESTS),

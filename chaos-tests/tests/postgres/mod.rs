@@ -35,6 +35,7 @@ const TESTS: &[(&str, Test)] = &[
     ("rows_survive_an_upgrade_by_up", upgrade_by_up),
     ("rows_survive_uninstall", uninstall),
     ("rows_on_the_images_volume_survive_compose_restarts", compose_restarts),
+    ("rows_survive_the_example_scenario", example_scenario),
 ];
 
 /// The database's node port, and its published port in Compose.
@@ -103,6 +104,33 @@ fn active_pods(host: &Host) -> Result<Vec<String>> {
         "get pods -l app=db --field-selector status.phase!=Failed,status.phase!=Succeeded -o name",
     )?;
     Ok(names.lines().map(str::to_owned).collect())
+}
+
+/// Runs the disk faults and the power cut of the example, whose probe verifies the rows.
+fn example_scenario(host: &Host) -> Result<()> {
+    host.kontiki(&["up", "--servers=1", "--agents=1"])?;
+    import(host)?;
+    let container = json!({
+        "name": "main",
+        "image": IMAGE,
+        "command": ["busybox", "sleep", "86400"],
+        "env": [{ "name": "PGHOST", "value": "db" }, { "name": "PGUSER", "value": "postgres" }],
+    });
+    let client = json!({
+        "metadata": { "labels": { "app": "psql" } },
+        "spec": { "nodeName": "server-1", "containers": [container] },
+    });
+    apply(host, &database())?;
+    apply(host, &[object("v1", "Pod", "psql", client)])?;
+    run(host, "wait --for=condition=Ready pods/psql --timeout=2m")?;
+    run(host, "rollout status deployment/db --timeout=2m")?;
+    let create_table = ["exec", "psql", "--", "psql", "-c", "create table orders (id bigint)"];
+    wait("the table is created", || host.kontiki(&create_table))?;
+    host.write("scenario.yaml", include_str!("../../../examples/chaos/database-scenario.yaml"))?;
+    let output = run(host, "chaos run -f scenario.yaml")?;
+    contains(&output, "ok fault 4: lostWrites of writes with psql")?;
+    ensure!(!output.contains(": 0 system calls"), "a disk fault had no effect:\n{output}");
+    Ok(())
 }
 
 fn partition_with_eviction(host: &Host) -> Result<()> {

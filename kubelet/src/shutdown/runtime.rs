@@ -41,7 +41,7 @@ impl Runtime {
     }
 
     /// The sandboxes and containers of all pods.
-    pub(super) async fn observe(&self) -> Result<Observed, RuntimeError> {
+    pub async fn observe(&self) -> Result<Observed, RuntimeError> {
         match self {
             Self::Embedded(runtime) => runtime.observe().await,
             Self::Cri(runtime) => Ok(Observed {
@@ -51,7 +51,8 @@ impl Runtime {
         }
     }
 
-    pub(super) async fn exec(
+    /// Runs a command in a container that [`Self::observe`] has returned.
+    pub async fn exec(
         &self,
         id: &str,
         command: Vec<String>,

@@ -201,7 +201,7 @@ async fn probe(uri: &Uri) -> Result<()> {
 }
 
 /// Sends a GET request. Dropping the returned handle closes the connection.
-pub(super) async fn get(
+async fn get(
     stream: TcpStream,
     uri: &Uri,
 ) -> Result<(Response<Incoming>, AbortOnDropHandle<hyper::Result<()>>)> {

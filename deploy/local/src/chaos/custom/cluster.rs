@@ -7,12 +7,12 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail, ensure};
-use kontiki_api::resources::{PODS, SERVICES};
-use kontiki_client::{Client, ListParams};
+use http::Uri;
+use kontiki_api::resources::{ENDPOINT_SLICES, PODS, SERVICES};
+use kontiki_client::{Client, DeleteOptions, ListParams};
 use serde_json::Value;
 use tokio::{net::TcpStream, time::timeout};
 
-use super::scenario::Protocol;
 use crate::{
     forwarder::services,
     link,
@@ -26,6 +26,14 @@ pub struct Cluster {
     pub paths: Paths,
     pub spec: ClusterSpec,
     pub namespace: String,
+}
+
+pub struct ReadyPod {
+    pub name: String,
+    pub uid: String,
+    pub node: String,
+    /// The runtime's ID of the container that `kubectl exec` would choose.
+    pub container_id: String,
 }
 
 impl Cluster {
@@ -46,42 +54,79 @@ impl Cluster {
         })
     }
 
-    /// Returns the node name of each Ready pod that matches `selector`, excluding pods on `victim`.
-    /// Fails if there is no such pod.
-    pub fn nodes_of_ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<String>> {
+    /// Returns the Ready pods that match `selector`, excluding pods on `victim`. Fails if there is
+    /// no such pod.
+    pub fn ready_pods(&self, selector: &str, victim: Option<&str>) -> Result<Vec<ReadyPod>> {
         let namespace = self.namespace.clone();
         let params = ListParams { label_selector: selector.to_owned(), ..ListParams::default() };
         let pods = self.query(victim, async move |client| {
             Ok(client.list::<Value>(PODS, &namespace, &params).await?.items)
         })?;
-        let nodes: Vec<_> = pods
+        let pods: Vec<_> = pods
             .iter()
-            .filter_map(node_if_ready)
-            .filter(|node| Some(*node) != victim)
-            .map(str::to_owned)
+            .filter_map(ReadyPod::from_object)
+            .filter(|pod| Some(pod.node.as_str()) != victim)
             .collect();
         ensure!(
-            !nodes.is_empty(),
-            "no Ready pod matches {selector} in namespace {}",
-            self.namespace
+            !pods.is_empty(),
+            "no Ready pod matches {selector} in namespace {}{}",
+            self.namespace,
+            victim.map(|victim| format!(" on a node other than {victim}")).unwrap_or_default()
         );
-        Ok(nodes)
+        Ok(pods)
     }
 
-    /// The cluster IP and port that a probe's requests go to.
-    pub fn resolve_address(&self, protocol: &Protocol) -> Result<SocketAddr> {
-        let (Protocol::Http(uri) | Protocol::Tcp(uri)) = protocol else {
-            return Ok(SocketAddr::from((self.spec.cluster_dns(), 53)));
-        };
+    pub fn create_pod(&self, pod: Value) -> Result<()> {
+        let namespace = self.namespace.clone();
+        self.query(None, async move |client| {
+            client.create::<Value>(PODS, &namespace, &pod).await?;
+            Ok(())
+        })
+    }
+
+    /// Deletes the pods of every namespace that have this label.
+    pub fn delete_pods(&self, label: &'static str) -> Result<()> {
+        let params = ListParams { label_selector: label.to_owned(), ..ListParams::default() };
+        self.query(None, async move |client| {
+            for pod in client.list::<Value>(PODS, "", &params).await?.items {
+                let field = |name: &str| pod["metadata"][name].as_str().unwrap_or_default();
+                let options = DeleteOptions::default();
+                client.delete(PODS, field("namespace"), field("name"), &options).await?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The name and namespace of the Service that is the host of `uri`.
+    fn service_name(&self, uri: &Uri) -> Result<(String, String)> {
         let host = uri.host().unwrap_or_default();
-        let port = uri.port_u16().unwrap_or(80);
-        let (name, namespace) = match host.split('.').collect::<Vec<_>>()[..] {
-            [name] => (name.to_owned(), self.namespace.clone()),
+        match host.split('.').collect::<Vec<_>>()[..] {
+            [name] => Ok((name.to_owned(), self.namespace.clone())),
             [name, namespace] | [name, namespace, "svc", ..] => {
-                (name.to_owned(), namespace.to_owned())
+                Ok((name.to_owned(), namespace.to_owned()))
             }
             _ => bail!("{host} is not SERVICE or SERVICE.NAMESPACE"),
-        };
+        }
+    }
+
+    /// The number of a Service's endpoints in the family of its `cluster_ip`.
+    pub fn count_endpoints(&self, uri: &Uri, cluster_ip: IpAddr) -> Result<usize> {
+        let (name, namespace) = self.service_name(uri)?;
+        let label_selector = format!("kubernetes.io/service-name={name}");
+        let params = ListParams { label_selector, ..ListParams::default() };
+        let slices = self.query(None, async move |client| {
+            Ok(client.list::<Value>(ENDPOINT_SLICES, &namespace, &params).await?.items)
+        })?;
+        let family = if cluster_ip.is_ipv4() { "IPv4" } else { "IPv6" };
+        let slices = slices.iter().filter(|slice| slice["addressType"] == family);
+        Ok(slices.filter_map(|slice| slice["endpoints"].as_array()).map(Vec::len).sum())
+    }
+
+    /// The cluster IP and port that the requests for `uri` go to.
+    pub fn service_address(&self, uri: &Uri) -> Result<SocketAddr> {
+        let host = uri.host().unwrap_or_default();
+        let port = uri.port_u16().unwrap_or(80);
+        let (name, namespace) = self.service_name(uri)?;
         let service = self.query(None, async move |client| {
             Ok(client.get::<Value>(SERVICES, &namespace, &name).await?)
         })?;
@@ -107,12 +152,27 @@ impl Cluster {
     }
 }
 
-fn node_if_ready(pod: &Value) -> Option<&str> {
-    let is_ready = pod["status"]["conditions"]
-        .as_array()?
-        .iter()
-        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-    pod["spec"]["nodeName"]
-        .as_str()
-        .filter(|_| is_ready && pod["metadata"]["deletionTimestamp"].is_null())
+impl ReadyPod {
+    /// `None` unless the pod is Ready and not terminating.
+    fn from_object(pod: &Value) -> Option<Self> {
+        let metadata = &pod["metadata"];
+        let is_ready = pod["status"]["conditions"]
+            .as_array()?
+            .iter()
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+        let container = metadata["annotations"]["kubectl.kubernetes.io/default-container"]
+            .as_str()
+            .or(pod["spec"]["containers"][0]["name"].as_str())?;
+        let mut statuses = pod["status"]["containerStatuses"].as_array().into_iter().flatten();
+        let container_id = statuses
+            .find(|status| status["name"] == container)
+            .and_then(|status| Some(status["containerID"].as_str()?.split_once("://")?.1));
+        let pod = Self {
+            name: metadata["name"].as_str()?.to_owned(),
+            uid: metadata["uid"].as_str()?.to_owned(),
+            node: pod["spec"]["nodeName"].as_str()?.to_owned(),
+            container_id: container_id.unwrap_or_default().to_owned(),
+        };
+        (is_ready && metadata["deletionTimestamp"].is_null()).then_some(pod)
+    }
 }

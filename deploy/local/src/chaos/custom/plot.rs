@@ -24,7 +24,7 @@ const READY_COLOR: &str = "#2da44e";
 pub fn render_svg(probes: &[Probe], injections: &[Injection]) -> String {
     let starts = injections
         .iter()
-        .flat_map(|injection| injection.requests.iter().flatten())
+        .flat_map(|injection| injection.probes.iter().flat_map(|run| &run.requests))
         .map(|request| request.started_at);
     let times = starts.chain(injections.iter().flat_map(|injection| {
         [
@@ -53,10 +53,12 @@ pub fn render_svg(probes: &[Probe], injections: &[Injection]) -> String {
     }
     for (row, probe) in probes.iter().enumerate() {
         let top = HEADER_HEIGHT + ROW_HEIGHT * (row + 1) as f64 - BAR_HEIGHT;
-        let requests =
-            injections.iter().filter_map(|injection| injection.requests.get(row)).flatten();
+        let requests = injections
+            .iter()
+            .filter_map(|injection| injection.probes.get(row))
+            .flat_map(|run| &run.requests);
         let step = (WIDTH / BARS_MAX).max(5.0 * probe.interval().as_secs_f64() * scale);
-        svg += &text(0.0, top - 6.0, TEXT_COLOR, probe.name());
+        svg += &text(0.0, top - 6.0, TEXT_COLOR, &probe.name());
         svg += &render_bars(
             requests.map(|request| (x(request.started_at), request.outcome.is_err())),
             step,

@@ -9,9 +9,12 @@ use super::{
     scenario::{Probe, Scenario},
 };
 
-const STYLE: &str = ":root{color-scheme:light dark}body{font:15px \
-                     sans-serif;max-width:60em;margin:2em \
-                     auto}svg{width:100%;height:auto}td{padding:.2em .6em}.FAILED{color:#e5534b}";
+const STYLE: &str = concat!(
+    ":root{color-scheme:light dark}body{font:15px sans-serif;max-width:60em;margin:2em auto}",
+    "svg{width:100%;height:auto}table{width:100%;border-collapse:collapse}.FAILED{color:#e5534b}",
+    "th,td{padding:.3em .6em;text-align:left;vertical-align:top;border-bottom:1px solid #8884}",
+);
+const COLUMNS: [&str; 5] = ["Result", "Fault", "Check", "Measured", "Limit"];
 
 /// The name and contents of each report. `error` is why the run did not complete.
 pub fn render_files(
@@ -20,9 +23,13 @@ pub fn render_files(
     checks: &[Check],
     error: Option<&str>,
 ) -> [(&'static str, String); 4] {
-    let message = error.unwrap_or("the cluster recovered from every fault").to_owned();
-    let completion =
-        Check { name: "the scenario completes".to_owned(), message, passed: error.is_none() };
+    let completion = Check {
+        injection: None,
+        subject: "the scenario completes".to_owned(),
+        measured: error.unwrap_or("the cluster recovered from every fault").to_owned(),
+        limit: None,
+        passed: error.is_none(),
+    };
     let checks: Vec<&Check> = checks.iter().chain([&completion]).collect();
     let title = escape(&scenario.name);
     let svg = plot::render_svg(&scenario.probes, injections);
@@ -63,8 +70,8 @@ fn render_junit(title: &str, checks: &[&Check]) -> String {
         "<testsuite name=\"{title}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"0\">\n"
     );
     for check in checks {
-        let name = escape(&check.name);
-        let message = escape(&check.message);
+        let name = escape(&check.name());
+        let message = escape(&check.message());
         let body = if check.passed {
             format!("<system-out>{message}</system-out>")
         } else {
@@ -81,41 +88,99 @@ fn render_html(title: &str, svg: &str, checks: &[&Check]) -> String {
         "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>{title}</title>\n"
     );
     page += &format!("<style>{STYLE}</style>\n<h1>{title} {outcome}</h1>\n{svg}<table>\n");
+    let headers = COLUMNS.map(|name| format!("<th scope=\"col\">{name}</th>")).concat();
+    page += &format!("<thead><tr>{headers}</tr></thead>\n<tbody>\n");
     for check in checks {
-        page += &format!(
-            "<tr class=\"{0}\"><td>{0}<td>{1}<td>{2}\n",
+        let fault = check.injection.as_ref().map(|(ordinal, name)| format!("{ordinal}. {name}"));
+        let cells = [
             verdict(check),
-            escape(&check.name),
-            escape(&check.message)
-        );
+            fault.as_deref().unwrap_or_default(),
+            &check.subject,
+            &check.measured,
+            check.limit.as_deref().unwrap_or("none"),
+        ];
+        let cells = cells.map(|cell| format!("<td>{}</td>", escape(cell))).concat();
+        page += &format!("<tr class=\"{}\">{cells}</tr>\n", verdict(check));
     }
-    page + "</table>\n</html>\n"
+    page + "</tbody>\n</table>\n</html>\n"
 }
 
 fn measurements(injection: &Injection, probes: &[Probe]) -> Value {
-    let probes = probes.iter().zip(&injection.requests).map(|(probe, requests)| {
-        let summary = injection.summarize(probe, requests);
-        json!({
+    let probes = probes.iter().zip(&injection.probes).map(|(probe, run)| {
+        let summary = injection.summarize(probe, run);
+        let mut values = json!({
             "name": probe.name(),
             "requests": summary.requests,
             "failed": summary.failed,
             "failedInRecovery": summary.failed_in_recovery,
             "longestOutage": summary.longest_outage.as_secs_f64(),
             "lastFailure": summary.last_failure.as_secs_f64(),
-        })
+        });
+        if run.connections > 0 {
+            values["connections"] = run.connections.into();
+            values["reconnects"] = run.reconnects.into();
+        }
+        if let Some(verification) = &run.verification {
+            values["verifiedWrites"] = verification.verified.into();
+            values["lostWrites"] = verification.lost.len().into();
+            values["lostIds"] = json!(verification.lost);
+        }
+        values
     });
-    json!({
+    let mut values = json!({
         "name": injection.name,
         "began": injection.started_at.as_secs_f64(),
         "ended": injection.ended_at.as_secs_f64(),
         "podsReady": injection.pods_ready.map(|time| time.as_secs_f64()),
         "probes": probes.collect::<Vec<_>>(),
-    })
+    });
+    if let Some(count) = injection.affected_calls {
+        values["affectedCalls"] = count.into();
+    }
+    values
 }
 
 #[cfg(test)]
 mod tests {
     use super::{super::results::tests::injection, *};
+
+    #[test]
+    fn table_has_headers_and_a_column_for_the_measured_value() {
+        let text = "probes: [{tcp: 'a:1'}]\n\
+                    faults: [{kind: kill, target: leader, limits: {longestOutage: 0s}}]";
+        let scenario = Scenario::parse(text.as_bytes()).unwrap();
+        let limits = scenario.faults[0].limits.clone();
+        let injection = Injection { name: "kill of a".into(), limits, ..injection(&[30]) };
+        let checks = injection.check_limits(1, &scenario.probes);
+        let [junit, html, _, json] =
+            render_files(&scenario, &[injection], &checks, None).map(|(_, contents)| contents);
+        let cells = ["FAILED", "1. kill of a", "longestOutage of a:1", "0.05 s", "0.00 s"];
+        assert!(html.contains(&cells.join("</td><td>")), "{html}");
+        assert!(html.contains(&COLUMNS.join("</th><th scope=\"col\">")), "{html}");
+
+        // Scripts parse the other two reports.
+        assert!(junit.contains("name=\"fault 1: longestOutage of a:1\""), "{junit}");
+        assert!(junit.contains("message=\"kill of a: 0.05 s; limit 0.00 s\""), "{junit}");
+        let probe = json!({
+            "name": "a:1",
+            "requests": 180,
+            "failed": 1,
+            "failedInRecovery": 0,
+            "longestOutage": 0.05,
+            "lastFailure": 0.5,
+        });
+        let fault = json!({
+            "name": "kill of a",
+            "began": 1.0,
+            "ended": 5.0,
+            "podsReady": null,
+            "probes": [probe],
+        });
+        assert_eq!(
+            serde_json::from_str::<Value>(&json).unwrap(),
+            json!({ "passed": false, "error": null, "faults": [fault] })
+        );
+    }
 
     #[test]
     fn reports_escape_text_and_count_an_error_as_a_failure() {

@@ -14,7 +14,7 @@ const STEADY_TIME: Duration = Duration::from_secs(1);
 pub struct Request {
     pub started_at: Duration,
     pub ended_at: Duration,
-    /// The hash of the HTTP body, or the error.
+    /// The hash of the HTTP body or the ID of an acknowledged write, or the error.
     pub outcome: anyhow::Result<u64>,
 }
 
@@ -22,6 +22,27 @@ impl Request {
     pub fn error_message(&self) -> Option<String> {
         self.outcome.as_ref().err().map(|error| format!("{error:#}"))
     }
+}
+
+/// What one probe recorded during one injection.
+#[derive(Default)]
+pub struct ProbeRun {
+    /// Ordered by start time.
+    pub requests: Vec<Request>,
+    /// The number of connections that the probe keeps, or 0.
+    pub connections: usize,
+    /// How many of those connections were replaced after the start of the fault.
+    pub reconnects: usize,
+    /// Present for a write probe, if the cluster has recovered.
+    pub verification: Option<Verification>,
+}
+
+pub struct Verification {
+    /// The number of acknowledged writes that were read back, which can include those of earlier
+    /// injections.
+    pub verified: usize,
+    /// The IDs of those that were missing.
+    pub lost: BTreeSet<u64>,
 }
 
 /// One injection of a fault, with the recovery from it.
@@ -35,8 +56,10 @@ pub struct Injection {
     /// Time from `started_at` until the pods selected by the `podsReady` limit were Ready on other
     /// nodes.
     pub pods_ready: Option<Duration>,
-    /// The requests of each probe, ordered by start time.
-    pub requests: Vec<Vec<Request>>,
+    /// The number of system calls that a disk fault held or failed.
+    pub affected_calls: Option<u64>,
+    /// One entry for each probe.
+    pub probes: Vec<ProbeRun>,
 }
 
 /// One probe's results for one injection.
@@ -52,30 +75,51 @@ pub struct Summary {
     pub last_error: Option<String>,
 }
 
-/// The result of one check, shown as a test case in the reports.
+/// The result of one check, shown as a test case and as a table row in the reports.
 pub struct Check {
-    pub name: String,
-    pub message: String,
+    /// The 1-based index and the name of the injection. `None` for a check of the whole run.
+    pub injection: Option<(usize, String)>,
+    /// What was measured, such as `longestOutage of http://web/`.
+    pub subject: String,
+    pub measured: String,
+    pub limit: Option<String>,
     pub passed: bool,
 }
 
-fn is_steady(successes: &[Request]) -> bool {
-    matches!(
-        successes,
-        [
-            first,
-            ..,
-            last,
-        ] if successes.len() >= STEADY_REQUESTS && last.started_at >= first.started_at + STEADY_TIME,
-    )
+impl Check {
+    pub fn name(&self) -> String {
+        match &self.injection {
+            Some((ordinal, _)) => format!("fault {ordinal}: {}", self.subject),
+            None => self.subject.clone(),
+        }
+    }
+
+    pub fn message(&self) -> String {
+        let limit = self.limit.as_deref().unwrap_or("none");
+        match &self.injection {
+            Some((_, name)) => format!("{name}: {}; limit {limit}", self.measured),
+            None => self.measured.clone(),
+        }
+    }
+}
+
+/// The successes must include each of the probe's kept `connections`, which are used in turn.
+fn is_steady(successes: &[Request], connections: usize) -> bool {
+    let [first, .., last] = successes else { return false };
+    successes.len() >= STEADY_REQUESTS.max(connections)
+        && last.started_at >= first.started_at + STEADY_TIME
 }
 
 /// The number of distinct responses in the trailing run of successful requests started after
 /// `since`. `None` if that run is too short to be steady.
-pub fn steady_responses(requests: &[Request], since: Duration) -> Option<usize> {
+pub fn steady_responses(
+    requests: &[Request],
+    connections: usize,
+    since: Duration,
+) -> Option<usize> {
     let series =
         requests.rsplit(|request| request.outcome.is_err() || request.started_at < since).next()?;
-    is_steady(series).then(|| {
+    is_steady(series, connections).then(|| {
         series
             .iter()
             .filter_map(|request| request.outcome.as_ref().ok())
@@ -86,7 +130,8 @@ pub fn steady_responses(requests: &[Request], since: Duration) -> Option<usize> 
 
 impl Injection {
     /// Summarizes one probe's requests, ignoring requests that completed before the fault.
-    pub fn summarize(&self, probe: &Probe, requests: &[Request]) -> Summary {
+    pub fn summarize(&self, probe: &Probe, run: &ProbeRun) -> Summary {
+        let requests = &run.requests;
         let relevant_requests = || {
             requests.iter().enumerate().filter(|(_, request)| request.ended_at >= self.started_at)
         };
@@ -95,7 +140,8 @@ impl Injection {
             .map(|(index, _)| index)
             .collect();
         let start = |index: usize| requests[index].started_at;
-        let outages = failed.chunk_by(|earlier, later| !is_steady(&requests[earlier + 1..*later]));
+        let outages = failed
+            .chunk_by(|earlier, later| !is_steady(&requests[earlier + 1..*later], run.connections));
         let durations = outages.map(|outage| {
             start(outage[outage.len() - 1]).saturating_sub(start(outage[0])) + probe.interval()
         });
@@ -118,16 +164,17 @@ impl Injection {
     pub fn check_limits(&self, ordinal: usize, probes: &[Probe]) -> Vec<Check> {
         let mut checks = Vec::new();
         let mut add = |subject: String, measured: String, limit: Option<(String, bool)>| {
-            let (limit, passed) = limit.unwrap_or_else(|| ("none".to_owned(), true));
             checks.push(Check {
-                name: format!("fault {ordinal}: {subject}"),
-                message: format!("{}: {measured}; limit {limit}", self.name),
-                passed,
+                injection: Some((ordinal, self.name.clone())),
+                subject,
+                measured,
+                passed: limit.as_ref().is_none_or(|(_, passed)| *passed),
+                limit: limit.map(|(limit, _)| limit),
             });
         };
-        for (probe, requests) in probes.iter().zip(&self.requests) {
+        for (probe, run) in probes.iter().zip(&self.probes) {
             let Summary { requests, failed, longest_outage, last_error, .. } =
-                self.summarize(probe, requests);
+                self.summarize(probe, run);
             let limit = self
                 .limits
                 .longest_outage
@@ -147,6 +194,29 @@ impl Injection {
                 format!("{failed} of {requests} requests failed{error}"),
                 limit,
             );
+            if run.connections > 0 {
+                add(
+                    format!("reconnects of {}", probe.name()),
+                    format!("{} on {} connections", run.reconnects, run.connections),
+                    None,
+                );
+            }
+            if let Some(Verification { verified, lost }) = &run.verification {
+                let limit = self.limits.lost_writes.unwrap_or(0);
+                let first = lost.first().map(|id| format!(" (the first is {id})"));
+                add(
+                    format!("lostWrites of {}", probe.name()),
+                    format!(
+                        "{} of {verified} acknowledged writes are missing{}",
+                        lost.len(),
+                        first.unwrap_or_default()
+                    ),
+                    Some((limit.to_string(), lost.len() <= limit)),
+                );
+            }
+        }
+        if let Some(count) = self.affected_calls {
+            add("affectedCalls".to_owned(), format!("{count} system calls held or failed"), None);
         }
         if let Some(pods) = &self.limits.pods_ready {
             let measured = self
@@ -191,7 +261,10 @@ pub(super) mod tests {
         Injection {
             started_at,
             ended_at,
-            requests: vec![(0..200).map(request).collect()],
+            probes: vec![ProbeRun {
+                requests: (0..200).map(request).collect(),
+                ..ProbeRun::default()
+            }],
             ..Injection::default()
         }
     }
@@ -199,7 +272,7 @@ pub(super) mod tests {
     #[test]
     fn outage_lasts_until_the_probe_is_steady() {
         let injection = injection(&[3, 22, 23, 41, 150]);
-        let summary = injection.summarize(&Probe::default(), &injection.requests[0]);
+        let summary = injection.summarize(&Probe::default(), &injection.probes[0]);
         assert_eq!((summary.requests, summary.failed, summary.failed_in_recovery), (180, 4, 1));
         assert_eq!(
             (summary.longest_outage.as_millis(), summary.last_failure.as_millis()),
@@ -210,9 +283,34 @@ pub(super) mod tests {
     #[test]
     fn probe_is_steady_only_after_enough_recent_consecutive_successes() {
         let steady = |failed, since| {
-            steady_responses(&injection(&[failed]).requests[0], Duration::from_secs(since))
+            steady_responses(
+                &injection(&[failed]).probes[0].requests,
+                0,
+                Duration::from_secs(since),
+            )
         };
         assert_eq!([steady(169, 0), steady(170, 0), steady(0, 9)], [Some(2), None, None]);
+    }
+
+    #[test]
+    fn one_dead_connection_among_many_is_one_outage() {
+        let mut injection = injection(&[20, 70, 120, 170]);
+        injection.probes[0].connections = 50;
+        let summary = injection.summarize(&Probe::default(), &injection.probes[0]);
+        assert_eq!(summary.longest_outage.as_millis(), 7550);
+        let requests = &injection.probes[0].requests;
+        assert_eq!(steady_responses(&requests[..170], 50, Duration::ZERO), None);
+    }
+
+    #[test]
+    fn lost_write_fails_the_run_unless_a_limit_allows_it() {
+        let passed = |lost_writes: Option<usize>| {
+            let mut injection = injection(&[]);
+            injection.limits.lost_writes = lost_writes;
+            injection.probes[0].verification = Some(Verification { verified: 9, lost: [7].into() });
+            injection.check_limits(1, &[Probe::default()]).iter().all(|check| check.passed)
+        };
+        assert_eq!([None, Some(0), Some(1)].map(passed), [false, false, true]);
     }
 
     #[test]

@@ -1,19 +1,21 @@
 //! The format of a scenario file. Parsing performs all validation that needs no cluster, and each
 //! error names the offending key.
 
+mod operation;
+mod probe;
+
 use std::{fmt, path::Path, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
-use hickory_proto::rr::Name;
-use http::Uri;
 use jiff::SignedDuration;
 use kontiki_api::{names, selector::LabelSelector};
 use serde::{Deserialize, Deserializer, de};
 
-use crate::{
-    chaos::load::parse_probe_url,
-    faults::{Action, Direction, Percent},
+pub use self::{
+    operation::{Operation, Rendered},
+    probe::{Exchange, GRPC_HEALTH_CHECK, Probe, Protocol},
 };
+use crate::faults::{Action, Direction, Percent, disk::DiskFault};
 
 /// A scenario file; docs/chaos.md describes its keys.
 #[derive(Debug, Deserialize)]
@@ -44,39 +46,6 @@ impl Default for Scenario {
             limits: Limits::default(),
         }
     }
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(default, deny_unknown_fields, rename_all = "camelCase")]
-pub struct Probe {
-    http: Option<String>,
-    tcp: Option<String>,
-    dns: Option<String>,
-    rate: u32,
-    #[serde(deserialize_with = "deserialize_duration")]
-    pub timeout: Duration,
-    pub distinct_responses: usize,
-}
-
-impl Default for Probe {
-    fn default() -> Self {
-        Self {
-            http: None,
-            tcp: None,
-            dns: None,
-            rate: 20,
-            timeout: Duration::from_secs(1),
-            distinct_responses: 1,
-        }
-    }
-}
-
-/// The request that a probe sends. The host in a URI is a Service name.
-#[derive(Clone)]
-pub enum Protocol {
-    Http(Uri),
-    Tcp(Uri),
-    Dns(Name),
 }
 
 #[derive(Debug, Deserialize)]
@@ -113,6 +82,8 @@ pub struct Limits {
     #[serde(deserialize_with = "deserialize_percent")]
     pub failed_share: Option<Percent>,
     pub pods_ready: Option<PodsReady>,
+    /// Unlike the other limits, it applies if it is absent: no write may then be lost.
+    pub lost_writes: Option<usize>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -151,6 +122,11 @@ impl Scenario {
             limits.longest_outage = limits.longest_outage.or(defaults.longest_outage);
             limits.failed_share = limits.failed_share.or(defaults.failed_share);
             limits.pods_ready = limits.pods_ready.take().or(defaults.pods_ready);
+            limits.lost_writes = limits.lost_writes.or(defaults.lost_writes);
+            ensure!(
+                limits.lost_writes.is_none() || scenario.probes.iter().any(Probe::writes),
+                "probes: faults[{index}] needs one with write for its limit lostWrites"
+            );
             let needs_probe = limits.longest_outage.is_some()
                 || limits.failed_share.is_some()
                 || (fault.until_recovered && limits.pods_ready.is_none());
@@ -163,116 +139,70 @@ impl Scenario {
     }
 }
 
-impl Probe {
-    pub fn name(&self) -> &str {
-        self.http.as_deref().or(self.tcp.as_deref()).or(self.dns.as_deref()).unwrap_or_default()
-    }
-
-    pub fn interval(&self) -> Duration {
-        Duration::from_secs(1) / self.rate
-    }
-
-    pub fn protocol(&self) -> Result<Protocol> {
-        match (&self.http, &self.tcp, &self.dns) {
-            (Some(url), None, None) => {
-                let uri = parse_probe_url(url).context("http")?;
-                let is_bare_host =
-                    uri.authority().map(|authority| authority.as_str()) == uri.host();
-                ensure!(
-                    is_bare_host || uri.port_u16().is_some(),
-                    "http: {url:?} has an invalid port"
-                );
-                Ok(Protocol::Http(uri))
-            }
-            (None, Some(address), None) => {
-                let uri = address
-                    .parse::<Uri>()
-                    .ok()
-                    .filter(|uri| uri.scheme().is_none() && uri.port_u16().is_some());
-                uri.map(Protocol::Tcp)
-                    .with_context(|| format!("tcp: {address:?} is not SERVICE:PORT"))
-            }
-            (None, None, Some(name)) => {
-                ensure!(
-                    name.contains('.'),
-                    "dns: {name:?} is not a full name such as web.default.svc.cluster.local"
-                );
-                Ok(Protocol::Dns(
-                    Name::from_ascii(format!("{}.", name.trim_end_matches('.'))).context("dns")?,
-                ))
-            }
-            _ => bail!("exactly one of http, tcp and dns is required"),
-        }
-    }
-
-    fn validate(&self) -> Result<()> {
-        ensure!((1..=200).contains(&self.rate), "rate: must be from 1 to 200");
-        ensure!(
-            !self.timeout.is_zero() && self.timeout <= Duration::from_secs(10),
-            "timeout: must be above 0s and at most 10s"
-        );
-        ensure!(self.distinct_responses > 0, "distinctResponses: must be at least 1");
-        ensure!(
-            self.distinct_responses == 1 || self.http.is_some(),
-            "distinctResponses: applies only to http"
-        );
-        self.protocol().map(drop)
-    }
-}
-
-pub struct FaultActions {
-    pub inject: Action,
-    /// `None` if the node recovers by itself.
-    pub undo: Option<Action>,
+/// How a fault is injected and undone.
+#[derive(Clone, Copy)]
+pub enum Mechanism {
+    /// `undo` is `None` if the node recovers by itself.
+    Node {
+        inject: Action,
+        undo: Option<Action>,
+    },
+    Disk(DiskFault),
 }
 
 impl Fault {
-    pub fn actions(&self) -> Result<FaultActions> {
-        let (inject, undo) = match self.kind.as_str() {
-            "power-cut" => (Action::PowerCut, Some(Action::Start)),
-            "pause" => (Action::Pause, Some(Action::Resume)),
-            "isolate" => (Action::Isolate, Some(Action::Rejoin)),
-            "one-way" => (
+    pub fn mechanism(&self) -> Result<Mechanism> {
+        let lasting = |inject, undo| Mechanism::Node { inject, undo: Some(undo) };
+        let momentary = |inject| Mechanism::Node { inject, undo: None };
+        Ok(match self.kind.as_str() {
+            "power-cut" => lasting(Action::PowerCut, Action::Start),
+            "pause" => lasting(Action::Pause, Action::Resume),
+            "isolate" => lasting(Action::Isolate, Action::Rejoin),
+            "one-way" => lasting(
                 Action::OneWay(self.direction.context("direction: required for one-way")?),
-                Some(Action::Rejoin),
+                Action::Rejoin,
             ),
-            "loss" => (
+            "loss" => lasting(
                 Action::Loss(self.share.context("share: required for loss")?),
-                Some(Action::Rejoin),
+                Action::Rejoin,
             ),
-            "kill" => (Action::Kill, None),
-            "crash" => (Action::Crash, None),
-            "agent-restart" => (Action::RestartAgent, None),
+            "disk-hang" => Mechanism::Disk(DiskFault::Hang),
+            "disk-full" => Mechanism::Disk(DiskFault::Full),
+            "disk-read-only" => Mechanism::Disk(DiskFault::ReadOnly),
+            "kill" => momentary(Action::Kill),
+            "crash" => momentary(Action::Crash),
+            "agent-restart" => momentary(Action::RestartAgent),
             other => bail!(
-                "kind: {other:?} is not power-cut, pause, isolate, one-way, loss, kill, crash or \
-                 agent-restart"
+                "kind: {other:?} is not power-cut, pause, isolate, one-way, loss, disk-hang, \
+                 disk-full, disk-read-only, kill, crash or agent-restart"
             ),
-        };
-        Ok(FaultActions { inject, undo })
+        })
     }
 
     fn validate(&self) -> Result<()> {
-        let FaultActions { inject, undo } = self.actions()?;
+        let mechanism = self.mechanism()?;
         ensure!(
-            self.direction.is_none() || matches!(inject, Action::OneWay(_)),
+            self.direction.is_none()
+                || matches!(mechanism, Mechanism::Node { inject: Action::OneWay(_), .. }),
             "direction: applies only to one-way"
         );
         ensure!(
-            self.share.is_none() || matches!(inject, Action::Loss(_)),
+            self.share.is_none()
+                || matches!(mechanism, Mechanism::Node { inject: Action::Loss(_), .. }),
             "share: applies only to loss"
         );
         ensure!(
             self.repeat.is_none_or(|count| (1..=1000).contains(&count)),
             "repeat: must be from 1 to 1000"
         );
-        if undo.is_some() {
-            ensure!(!self.duration.is_zero(), "duration: {} needs one above 0s", self.kind);
-        } else {
+        if matches!(mechanism, Mechanism::Node { undo: None, .. }) {
             ensure!(
                 self.duration.is_zero() && !self.until_recovered,
                 "duration and untilRecovered do not apply to {}",
                 self.kind
             );
+        } else {
+            ensure!(!self.duration.is_zero(), "duration: {} needs one above 0s", self.kind);
         }
         Ok(())
     }
@@ -313,18 +243,21 @@ fn deserialize_percent<'de, D: Deserializer<'de>>(
     deserializer.deserialize_str(Parser(str::parse::<Percent>)).map(Some)
 }
 
-fn deserialize_selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    deserializer.deserialize_str(Parser::<String>(|text| match text.trim() {
+fn deserialize_selector<'de, D: Deserializer<'de>, T: From<String>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    let parser = Parser::<String>(|text| match text.trim() {
         "" => bail!("the selector must not be blank"),
         text => LabelSelector::parse(text).map(|_| text.to_owned()).map_err(anyhow::Error::msg),
-    }))
+    });
+    deserializer.deserialize_str(parser).map(T::from)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const EXAMPLE: &str = include_str!("../../../../../examples/chaos/scenario.yaml");
+    const EXAMPLE: &str = include_str!("../../../../../../examples/chaos/scenario.yaml");
 
     #[test]
     fn example_parses_with_bom_and_crlf_and_faults_inherit_limits() {
@@ -337,6 +270,12 @@ mod tests {
             .map(|fault| fault.limits.longest_outage.unwrap().as_secs())
             .collect();
         assert_eq!(outages, [3, 3, 0]);
+    }
+
+    #[test]
+    fn database_example_parses() {
+        let text = include_bytes!("../../../../../../examples/chaos/database-scenario.yaml");
+        assert!(Scenario::parse(text).unwrap().probes.iter().any(Probe::writes));
     }
 
     #[test]
@@ -355,6 +294,8 @@ mod tests {
             ("rate: 50", "tcp: web:80", "probes[0]: exactly one"),
             ("http://web/", "http://web:99999/", "probes[0]: http:"),
             ("20%", "0.2", "limits.failedShare:"),
+            ("failedShare: 20%", "lostWrites: 1", "probes: faults[0] needs one with write"),
+            ("kind: agent-restart", "kind: disk-full", "faults[2]: duration:"),
             (EXAMPLE, "", "faults:"),
         ] {
             let error = format!(
