@@ -1,6 +1,8 @@
 //! A value that is loaded from files, and loaded again when they change. Certificates, CA bundles
 //! and keys rotate through it.
 
+mod stamp_reader;
+
 use std::{
     fmt, fs,
     os::unix::fs::MetadataExt,
@@ -10,6 +12,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
+
+use self::stamp_reader::StampReader;
 
 /// How long [`Reloading::recent`] may miss a change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,8 +31,8 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
 }
 
 /// The last value that loaded successfully. It is kept while the files are invalid, for example
-/// while a certificate has been replaced and its key has not. Each load yields a new `Arc`, so
-/// [`Arc::ptr_eq`] detects a reload.
+/// while a certificate has been replaced and its key has not, and while their disk hangs. Each load
+/// yields a new `Arc`, so [`Arc::ptr_eq`] detects a reload.
 pub struct Reloading<T> {
     paths: Vec<PathBuf>,
     load: Box<dyn Fn() -> anyhow::Result<T> + Send + Sync>,
@@ -43,11 +47,18 @@ struct Loaded<T> {
     /// descriptors.
     has_failed: bool,
     checked_at: Instant,
+    reader: StampReader,
 }
 
 impl<T> Loaded<T> {
     fn new(value: T, stamps: Vec<Option<Stamp>>) -> Self {
-        Self { value: Arc::new(value), stamps, has_failed: false, checked_at: Instant::now() }
+        Self {
+            value: Arc::new(value),
+            stamps,
+            has_failed: false,
+            checked_at: Instant::now(),
+            reader: StampReader::default(),
+        }
     }
 }
 
@@ -100,7 +111,7 @@ impl<T: 'static> Reloading<T> {
 
     fn refresh(&self, last: &mut Loaded<T>) {
         last.checked_at = Instant::now();
-        let stamps = stamps(&self.paths);
+        let Some(stamps) = last.reader.read(&self.paths) else { return };
         if stamps == last.stamps && !last.has_failed {
             return;
         }
