@@ -12,6 +12,7 @@ mod config_file;
 mod flags;
 mod glibc;
 mod help;
+mod log_writer;
 mod path_flags;
 #[cfg(test)]
 mod reference;

@@ -96,7 +96,7 @@ pub struct Arguments {
 /// Runs the agent until SIGTERM, which leaves containers running, or SIGPWR, which terminates the
 /// pods first.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
-    super::start_logging();
+    super::start_nonblocking_logging()?;
     while run_once(arguments, flags)? == Exit::AddressChanged {}
     Ok(())
 }

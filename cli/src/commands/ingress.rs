@@ -9,9 +9,10 @@ use tokio::runtime::Builder;
 const THREADS_MAX: usize = 8;
 
 pub fn run(socket: &Path) -> Result<()> {
-    super::start_logging();
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get).min(THREADS_MAX);
     let proxy = kontiki_ingress::start(socket)?;
+    // Only threads that start from here on inherit the dropped privileges.
+    super::start_nonblocking_logging()?;
     crate::allocator::purge_after_delay();
     crate::code_pages::release_periodically();
     super::build_runtime(

@@ -33,7 +33,9 @@ use anyhow::{Context, Result};
 use kontiki_store::scheduling;
 use tokio::runtime::{Builder, Runtime};
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, fmt::MakeWriter};
+
+use crate::log_writer::LogWriter;
 
 /// Default log filter; `KONTIKI_LOG` overrides it. openraft logs two lines per heartbeat, hundreds
 /// of megabytes a day, and logs an error for any message that arrives after shutdown. rustls warns
@@ -41,15 +43,26 @@ use tracing_subscriber::EnvFilter;
 const DEFAULT_LOG_FILTER: &str =
     "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn,rustls=error";
 
+/// A hung disk blocks a few threads for each pod, and Tokio's default of 512 would then stop the
+/// kubelet. Threads start on demand.
+const BLOCKING_THREADS_MAX: usize = 8192;
+
 /// Logs to standard error.
 fn start_logging() {
+    log_to(std::io::stderr);
+}
+
+/// Like [`start_logging`], for a process that must keep working while its log's disk hangs. It
+/// starts a thread.
+fn start_nonblocking_logging() -> Result<()> {
+    log_to(LogWriter::start(std::io::stderr()).context("start the log's thread")?);
+    Ok(())
+}
+
+fn log_to(writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static) {
     let filter = EnvFilter::try_from_env("KONTIKI_LOG")
         .unwrap_or_else(|_| EnvFilter::new(DEFAULT_LOG_FILTER));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(false)
-        .init();
+    tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false).init();
 }
 
 /// A token that is cancelled by SIGTERM or SIGINT.
@@ -71,7 +84,11 @@ fn cancel_on_signal() -> Result<CancellationToken> {
 
 /// Builds the Tokio runtime for everything except Raft, which has its own.
 fn runtime() -> Result<Runtime> {
-    build_runtime(Builder::new_multi_thread().on_thread_park(crate::allocator::release_free_memory))
+    build_runtime(
+        Builder::new_multi_thread()
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .on_thread_park(crate::allocator::release_free_memory),
+    )
 }
 
 /// Like `runtime`, with thread scheduling tuned for store and API servers, which process queued

@@ -40,7 +40,7 @@ pub const DEFAULT_DATA_DIR: &str = install::DATA_DIR;
 
 /// Runs the server until SIGTERM or SIGINT.
 pub fn run(arguments: &Arguments, flags: &FlagValues) -> Result<()> {
-    super::start_logging();
+    super::start_nonblocking_logging()?;
     arguments.backups.reserve_variables();
     if arguments.enable_gang_scheduling {
         ensure!(
