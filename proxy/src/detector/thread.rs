@@ -129,7 +129,7 @@ impl Options {
                         known_down: detector.known_down(),
                         has_run_pods: !detector.is_booting,
                     });
-                    verified.set(detector.verified().collect());
+                    verified.set_in_background(detector.verified().collect());
                 }
             }
             detector.outbox.drain(..).for_each(|(to, packet)| sockets.send(to, packet, mtu));

@@ -324,6 +324,9 @@ struct Reflectors {
     _cancel_on_drop: DropGuard,
 }
 
+/// A hung disk must not keep a policy from being enforced.
+const CHECKPOINT_REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
+
 impl Reflectors {
     /// Starts both reflectors and waits until they are synced.
     async fn start(
@@ -332,7 +335,8 @@ impl Reflectors {
         // The pod and namespace checkpoints are not updated while no policy exists, so delete them
         // unless the policies also come from a checkpoint.
         for resource in [PODS, NAMESPACES].into_iter().filter(|_| policies.is_listed()) {
-            drop(tokio::fs::remove_file(checkpoint(checkpoints, resource)).await);
+            let removal = tokio::fs::remove_file(checkpoint(checkpoints, resource));
+            drop(tokio::time::timeout(CHECKPOINT_REMOVAL_TIMEOUT, removal).await);
         }
         let cancel = CancellationToken::new();
         let pods = reflector(client, PODS, checkpoints, changes, on_pod_change, &cancel);
