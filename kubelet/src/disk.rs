@@ -8,10 +8,11 @@ use std::{
 };
 
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::runtime::FileSystem;
+use crate::{blocking, runtime::FileSystem};
 
 /// Maximum number of bytes read from a file that a container may have written.
 const UNTRUSTED_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -68,6 +69,20 @@ pub fn replace(file: &Path, value: &impl Serialize) -> io::Result<()> {
     writer.sync_all()?;
     fs::rename(temporary, file)?;
     sync_parent(file)
+}
+
+/// Calls `write` with a copy of `state`, so that a hung disk does not keep `state` locked.
+pub fn save_snapshot<T: Clone>(
+    state: &Mutex<T>,
+    write: impl FnOnce(&T) -> io::Result<()>,
+) -> io::Result<()> {
+    /// Keeps an older copy from replacing a newer one.
+    static WRITE_LOCK: Mutex<()> = Mutex::new(());
+    blocking::in_place(|| {
+        let _guard = WRITE_LOCK.lock();
+        let snapshot = state.lock().clone();
+        write(&snapshot)
+    })
 }
 
 /// Makes the creation, renaming or removal of `path` durable.
@@ -130,6 +145,16 @@ pub fn usage(directory: &Path) -> DiskUsage {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn state_is_unlocked_while_its_snapshot_is_written() {
+        let state = Mutex::new(7);
+        let write = |snapshot: &i32| {
+            assert_eq!((*snapshot, state.is_locked()), (7, false));
+            Ok(())
+        };
+        save_snapshot(&state, write).unwrap();
+    }
 
     #[test]
     fn size_counts_bytes_and_inodes_recursively() {

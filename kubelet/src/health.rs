@@ -63,6 +63,8 @@ pub struct NodeHealth {
     pub pods_synced: watch::Sender<bool>,
     /// Why the list of revoked certificates cannot be saved.
     pub revocations_error: watch::Sender<Option<String>>,
+    /// Why the data disk accepts no synced writes. New pods wait meanwhile.
+    pub disk_failure: watch::Sender<Option<String>>,
     current: watch::Sender<Health>,
     /// The state last reported to the API server.
     reported: watch::Sender<Health>,
@@ -73,6 +75,7 @@ impl Default for NodeHealth {
         Self {
             pods_synced: watch::Sender::default(),
             revocations_error: watch::Sender::default(),
+            disk_failure: watch::Sender::default(),
             current: watch::Sender::new(Health::default()),
             reported: watch::Sender::new(Health::default()),
         }

@@ -8,6 +8,7 @@
 mod allocatable;
 mod anonymous_volumes;
 pub mod apparmor;
+pub mod blocking;
 pub mod cgroups;
 pub mod configuration;
 mod cpu_manager;
@@ -51,11 +52,16 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::options::{CertificateSource, Error, HostPortHook, NetworkPolicyHook, Options};
 pub use self::volumes::local::DIRECTORY as LOCAL_VOLUMES;
-use self::{device_plugins::pod_resources, runtime::instrumented::Instrumented};
+use self::{
+    blocking::{in_own_task, may_block},
+    device_plugins::pod_resources,
+    runtime::instrumented::Instrumented,
+};
 
-/// Runs the kubelet until cancelled, or until its part in a node [`shutdown`] is done.
+/// Runs the kubelet until cancelled, or until its part in a node [`shutdown`] is done. A hung disk
+/// can block the caller's task.
 pub fn run(options: Options, cancel: CancellationToken) -> BoxFuture<'static, Result<(), Error>> {
-    Box::pin(run_components(options, cancel))
+    Box::pin(may_block(run_components(options, cancel)))
 }
 
 async fn run_components(mut options: Options, cancel: CancellationToken) -> Result<(), Error> {
@@ -140,10 +146,12 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
         }
         cancel.cancel();
     };
+    let report_node = report_node(options.clone(), node_watcher, recorder.clone(), cancel.clone());
     tokio::join!(
-        node::run(options.clone(), health.clone(), node_watcher, &recorder, cancel.clone()),
-        cancel.run_until_cancelled(runtime::status::poll(&*options.runtime, &health)),
-        server.serve(cancel.clone()),
+        // These continue while a hung disk blocks this task.
+        in_own_task(Box::pin(report_node)),
+        in_own_task(Box::pin(server.serve(cancel.clone()))),
+        in_own_task(Box::pin(manager.run(cancel.clone()))),
         plugins::run(
             &options.root,
             vec![csi.clone(), devices.clone(), claims.clone()],
@@ -158,7 +166,6 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
             resource_managers,
             cancel.clone()
         ),
-        manager.run(cancel.clone()),
         log_rotation::run(options.clone(), cancel.clone()),
         eviction.run(cancel.clone()),
         static_pods::mirror::run(&options, &pods, cancel.clone()),
@@ -166,4 +173,18 @@ async fn run_components(mut options: Options, cancel: CancellationToken) -> Resu
         handle_shutdown,
     );
     Ok(())
+}
+
+/// Renews the node's Lease and reports its status until cancelled.
+async fn report_node(
+    options: Options,
+    node_watcher: node::watcher::NodeWatcher,
+    recorder: Recorder,
+    cancel: CancellationToken,
+) {
+    let health = &options.health;
+    tokio::join!(
+        node::run(options.clone(), health.clone(), node_watcher, &recorder, cancel.clone()),
+        cancel.run_until_cancelled(runtime::status::poll(&*options.runtime, health)),
+    );
 }

@@ -274,7 +274,10 @@ impl CpuManager {
 
     /// Checkpoints the assignments and updates the cpusets of running containers.
     pub async fn checkpoint_and_reconcile(&self) {
-        if let Err(error) = disk::replace(&self.file, &*self.assignments.lock()) {
+        let saved = disk::save_snapshot(&self.assignments, |assignments| {
+            disk::replace(&self.file, assignments)
+        });
+        if let Err(error) = saved {
             tracing::error!(%error, "cannot save the CPU assignments");
         }
         for container in self.runtime.list_containers().await.unwrap_or_default() {

@@ -38,7 +38,7 @@ use tonic::transport::Channel;
 
 use self::inventory::{Allocation, Candidates, Inventory};
 use crate::{
-    Options,
+    Options, disk,
     health::NodeHealth,
     pods::model,
     topology_manager::{Hints, NumaMask},
@@ -208,7 +208,8 @@ impl DevicePlugins {
     }
 
     fn write_checkpoint(&self) {
-        if let Err(error) = checkpoint::write(&self.directory, &self.inventory.lock()) {
+        let write = |inventory: &Inventory| checkpoint::write(&self.directory, inventory);
+        if let Err(error) = disk::save_snapshot(&self.inventory, write) {
             tracing::error!(%error, "cannot save the device allocations");
         }
     }

@@ -40,7 +40,7 @@ use self::{
     health::Health,
     resource_claim::ResourceClaim,
 };
-use crate::{Options, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
+use crate::{Options, disk, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
 
 /// Backoff for unpreparing a claim.
 const UNPREPARE_BACKOFF: Exponential =
@@ -273,7 +273,10 @@ impl Claims {
     }
 
     fn write_checkpoint(&self) {
-        if let Err(error) = checkpoint::write(&self.directory, &self.prepared.lock()) {
+        let saved = disk::save_snapshot(&self.prepared, |prepared| {
+            checkpoint::write(&self.directory, prepared)
+        });
+        if let Err(error) = saved {
             tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }
     }

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     Options,
     allocatable::allocatable,
-    dir_size,
+    blocking, dir_size,
     disk::{self, DiskUsage},
     pods::{config, model},
     runtime::SandboxState,
@@ -22,9 +22,8 @@ pub async fn observe_node(options: &Options) -> Observations {
     let Ok(stats) = options.cgroups.node_stats().await else { return Observations::new() };
     let root = options.root.clone();
     let capacity = options.capacity.memory_bytes;
-    let local =
-        tokio::task::spawn_blocking(move || (disk::file_system(&root), observe_pids())).await;
-    let (node_fs, processes) = local.unwrap_or_default();
+    let node_fs = blocking::query(move || disk::file_system(&root)).await.unwrap_or_default();
+    let processes = observe_pids();
     let mut observations = Observations::new();
     let mut add = |signal, available, capacity| {
         observations.insert(signal, Observation { available, capacity })

@@ -1,7 +1,7 @@
 //! Builds the Node object from the machine's properties. Pure, except that it reads /proc, /sys and
 //! /etc.
 
-use std::{collections::BTreeMap, fs, net::IpAddr};
+use std::{collections::BTreeMap, fs, net::IpAddr, sync::LazyLock};
 
 use jiff::Timestamp;
 use kontiki_api::{kinds::pod::features, quantity::Quantity, version::GIT_VERSION};
@@ -368,28 +368,31 @@ fn architecture() -> &'static str {
 
 /// The kernel's boot ID.
 pub fn boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .map(|text| text.trim().to_owned())
-        .unwrap_or_default()
+    read("/proc/sys/kernel/random/boot_id")
+}
+
+/// Files in /etc are read once, because the root file system may be on a disk that hangs later.
+static OS_RELEASE: LazyLock<String> = LazyLock::new(|| read("/etc/os-release"));
+static MACHINE_ID: LazyLock<String> = LazyLock::new(|| read("/etc/machine-id"));
+
+/// A file's trimmed text; empty if it cannot be read.
+fn read(path: &str) -> String {
+    fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
 }
 
 /// The Node's `status.nodeInfo`.
 pub(crate) fn node_info(options: &Options) -> Value {
-    let read = |path: &str| {
-        fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default()
-    };
-    let os_release = read("/etc/os-release");
-    let machine_id = read("/etc/machine-id");
+    let machine_id = &*MACHINE_ID;
     // Not all firmware provides a system UUID.
     let uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|uuid| !uuid.is_empty());
-    let name = os_release
+    let name = OS_RELEASE
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
         .unwrap_or("Linux")
         .trim_matches('"')
         .to_owned();
     let mut info = json!({
-        "systemUUID": uuid.as_ref().unwrap_or(&machine_id),
+        "systemUUID": uuid.as_ref().unwrap_or(machine_id),
         "machineID": machine_id,
         "bootID": boot_id(),
         "kernelVersion": read("/proc/sys/kernel/osrelease"),

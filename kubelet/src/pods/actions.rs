@@ -216,11 +216,10 @@ impl Worker {
         &self,
         call: impl Future<Output = Result<String, RuntimeError>> + Send + 'static,
     ) -> Result<String, RuntimeError> {
-        let failed = |error: tokio::task::JoinError| RuntimeError::Failed {
-            operation: "make",
-            message: error.to_string(),
-        };
-        self.pending_creates.spawn(call).await.map_err(failed)?
+        let failed = |message: String| RuntimeError::Failed { operation: "make", message };
+        let task = self.pending_creates.spawn(self.tasks.track(call));
+        let output = task.await.map_err(|error| failed(error.to_string()))?;
+        output.ok_or_else(|| failed("the kubelet is stopping".to_owned()))?
     }
 
     /// The handler of the pod's RuntimeClass. A failed lookup is an error, so that a pod never runs

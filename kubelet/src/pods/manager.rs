@@ -13,7 +13,7 @@ use std::{
 use k8s_openapi::api::core::v1::Pod;
 use kontiki_api::resources::{PODS, SERVICES};
 use kontiki_client::{
-    events::Recorder,
+    events::{EventType, Recorder},
     reflector::{Reflector, ReflectorOptions},
 };
 use kontiki_host::reload::stamps;
@@ -32,6 +32,7 @@ use super::{
 };
 use crate::{
     Options,
+    blocking::{self, BlockingTasks},
     health::NodeHealth,
     images::access::ImageAccess,
     node::watcher::NodeWatcher,
@@ -44,6 +45,7 @@ use crate::{
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Interval between checks for sandboxes that belong to no pod.
 const ORPHAN_CHECK_PERIOD: Duration = Duration::from_secs(5);
+const CREDENTIAL_CHECK_PERIOD: Duration = Duration::from_secs(1);
 /// How long static pods wait at startup for the API server, which provides their previous status
 /// and the Services for their environment variables.
 const STATIC_POD_DELAY: Duration = Duration::from_secs(3);
@@ -64,12 +66,13 @@ pub struct Manager {
     resource_managers: ResourceManagers,
     images: Arc<ImageAccess>,
     handle: Handle,
+    tasks: BlockingTasks,
 }
 
 struct WorkerHandle {
     desired: watch::Sender<Desired>,
     wake: Arc<Notify>,
-    task: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<Option<()>>,
     /// Set once the pod is fully cleaned up on the node and that has been reported to the API.
     is_cleaned_up: Arc<AtomicBool>,
 }
@@ -148,6 +151,7 @@ impl Manager {
             resource_managers,
             images: Arc::new(images),
             handle,
+            tasks: BlockingTasks::default(),
         }
     }
 
@@ -163,7 +167,32 @@ impl Manager {
 
     /// Runs until cancelled.
     pub async fn run(self, cancel: CancellationToken) {
+        tokio::select! {
+            () = self.manage_workers(cancel) => {}
+            () = self.renew_tokens_on_rotation() => {}
+        }
+        self.tasks.stop().await;
+    }
+
+    /// Renews the pods' tokens whenever one of the node's credential files changes. Never returns.
+    async fn renew_tokens_on_rotation(&self) {
+        let mut last_stamps: Option<Vec<_>> = None;
+        loop {
+            let files = self.options.credential_files.clone();
+            if let Some(current) = blocking::query(move || stamps(&files)).await {
+                if last_stamps.is_some_and(|last| last != current) {
+                    self.tokens.renew_all(std::time::Instant::now());
+                    self.objects.notify_all();
+                }
+                last_stamps = Some(current);
+            }
+            tokio::time::sleep(CREDENTIAL_CHECK_PERIOD).await;
+        }
+    }
+
+    async fn manage_workers(&self, cancel: CancellationToken) {
         let mut workers: HashMap<String, WorkerHandle> = HashMap::new();
+        let mut waiting_for_disk = HashSet::new();
         let mut events = self.options.runtime.events();
         let synced = async || tokio::join!(self.pods.synced(), self.services.synced());
         if cancel
@@ -177,19 +206,20 @@ impl Manager {
         // existing sandbox would appear orphaned.
         let mut orphan_removal = None;
         let mut orphan_check = tokio::time::interval(ORPHAN_CHECK_PERIOD);
-        let mut credentials = stamps(&self.options.credential_files);
-        let mut credential_check = tokio::time::interval(Duration::from_secs(1));
+        // Starts the pods that wait for the disk, or for the end of a worker with the same name.
+        let mut resync = tokio::time::interval(Duration::from_secs(1));
         loop {
             if orphan_removal.is_none() && self.pods.is_synced() && self.services.is_synced() {
                 anonymous_volumes::retain_layers(&self.options, &self.pods).await;
                 let layers =
                     anonymous_volumes::maintain_layers(self.options.clone(), self.pods.clone());
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(layers));
-                orphan_removal = Some(tokio::spawn(remove_orphans(
+                orphan_removal = Some(tokio::spawn(self.tasks.track(remove_orphans(
                     self.options.clone(),
                     self.resource_managers.clone(),
                     self.pods.clone(),
-                )));
+                    self.tasks.clone(),
+                ))));
                 let qos_sync = qos_cgroups::run(
                     self.options.clone(),
                     self.pods.clone(),
@@ -199,7 +229,12 @@ impl Manager {
                 tokio::spawn(cancel.clone().run_until_cancelled_owned(qos_sync));
                 self.health.pods_synced.send_replace(true);
             }
-            self.sync_workers(&mut workers, orphan_removal.is_some(), &cancel);
+            self.sync_workers(
+                &mut workers,
+                &mut waiting_for_disk,
+                orphan_removal.is_some(),
+                &cancel,
+            );
             tokio::select! {
                 _ = synced(), if orphan_removal.is_none() => {}
                 () = self.changed.notified() => {}
@@ -224,32 +259,30 @@ impl Manager {
                     if !orphans.is_empty() {
                         let runtime = Arc::clone(&self.options.runtime);
                         let known_pods = self.pods.list();
-                        orphan_removal = Some(tokio::spawn(async move { remove_sandboxes(&runtime, &orphans, &known_pods).await }));
+                        let removal = async move {
+                            remove_sandboxes(&runtime, &orphans, &known_pods).await;
+                        };
+                        orphan_removal = Some(tokio::spawn(self.tasks.track(removal)));
                     }
                 },
-                _ = credential_check.tick() => {
-                    let current = stamps(&self.options.credential_files);
-                    if current != credentials {
-                        credentials = current;
-                        self.tokens.renew_all(std::time::Instant::now());
-                        self.objects.notify_all();
-                    }
-                }
+                _ = resync.tick() => {}
                 () = cancel.cancelled() => return,
             }
         }
     }
 
     /// Sends each worker its current pod, and starts workers for new pods. Until `is_synced`, only
-    /// static pods run.
+    /// static pods run. `waiting_for_disk` has the UIDs of the new pods that a failed disk delays.
     fn sync_workers(
         &self,
         workers: &mut HashMap<String, WorkerHandle>,
+        waiting_for_disk: &mut HashSet<String>,
         is_synced: bool,
         cancel: &CancellationToken,
     ) {
         let mut pods = self.pods.list();
         pods.retain(|pod| is_synced || model::is_static(pod));
+        let disk_failure = self.health.disk_failure.borrow().clone();
         for pod in &pods {
             let uid = model::uid(pod);
             let termination = self.handle.termination(uid);
@@ -267,6 +300,19 @@ impl Manager {
                 // one to terminate.
                 _ if model::is_static(pod)
                     && workers.values().any(|worker| worker.is_running_same_name(pod)) => {}
+                // A worker would only block a thread. So would a rejection, after which a
+                // controller creates the next pod.
+                None if disk_failure.is_some() && is_new(pod) => {
+                    if waiting_for_disk.insert(uid.to_owned()) {
+                        let cause = disk_failure.as_deref().unwrap_or_default();
+                        self.recorder.event(
+                            &model::reference(pod, None),
+                            EventType::Warning,
+                            "DataDiskFailed",
+                            format!("The pod waits for the node's data disk: {cause}"),
+                        );
+                    }
+                }
                 _ => {
                     workers.insert(
                         uid.to_owned(),
@@ -278,6 +324,7 @@ impl Manager {
         let existing: HashSet<&str> = pods.iter().map(|pod| model::uid(pod)).collect();
         let exists = |uid: &str| existing.contains(uid);
         self.handle.retain(exists);
+        waiting_for_disk.retain(|uid| exists(uid));
         workers.retain(|uid, worker| !worker.task.is_finished() || exists(uid));
         for (uid, worker) in workers.iter() {
             if !exists(uid) {
@@ -307,12 +354,18 @@ impl Manager {
             resource_managers: self.resource_managers.clone(),
             images: Arc::clone(&self.images),
             handle: self.handle.clone(),
+            tasks: self.tasks.clone(),
         };
         let worker = Worker::new(shared, self.recorder.clone(), Arc::clone(&wake));
         let is_cleaned_up = Arc::clone(&worker.is_cleaned_up);
-        let task = tokio::spawn(Arc::new(worker).run(receiver, cancel.clone()));
+        let task = tokio::spawn(self.tasks.track(Arc::new(worker).run(receiver, cancel.clone())));
         WorkerHandle { desired, wake, task, is_cleaned_up }
     }
+}
+
+/// Whether a pod from the API has not started on the node.
+fn is_new(pod: &Pod) -> bool {
+    model::start_time(pod).is_none() && !model::is_static(pod)
 }
 
 /// Updates a worker's desired state. Returns whether it changed.
@@ -328,7 +381,12 @@ fn update_desired(desired: &mut Desired, pod: &Arc<Pod>, termination: Option<Ter
 
 /// Cleans up pods that were deleted while the kubelet was down: first their sandboxes, then their
 /// volumes.
-async fn remove_orphans(options: Options, resource_managers: ResourceManagers, pods: Pods) {
+async fn remove_orphans(
+    options: Options,
+    resource_managers: ResourceManagers,
+    pods: Pods,
+    tasks: BlockingTasks,
+) {
     // List resources before pods, so that a pod that arrives in between is not mistaken for an
     // orphan.
     let directories: Vec<_> =
@@ -337,7 +395,8 @@ async fn remove_orphans(options: Options, resource_managers: ResourceManagers, p
     let known_pods = pods.list();
     remove_sandboxes(&options.runtime, &sandboxes, &known_pods).await;
     // A driver that hangs must not delay the next attempt to remove a sandbox.
-    tokio::spawn(release_orphaned_resources(options, resource_managers, directories, known_pods));
+    let release = release_orphaned_resources(options, resource_managers, directories, known_pods);
+    tokio::spawn(tasks.track(release));
 }
 
 /// Releases the devices, volumes and directories of all pods that are not in `known_pods`.
@@ -445,7 +504,7 @@ mod tests {
         let worker = WorkerHandle {
             desired,
             wake: Arc::default(),
-            task: tokio::spawn(async {}),
+            task: tokio::spawn(async { None }),
             is_cleaned_up: Arc::clone(&is_cleaned_up),
         };
         assert!(

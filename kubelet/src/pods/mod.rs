@@ -37,6 +37,7 @@ mod preemption;
 mod probing;
 mod pull;
 mod qos_cgroups;
+mod readiness;
 mod reporter;
 pub(crate) mod resize;
 mod resource_managers;

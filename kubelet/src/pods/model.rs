@@ -188,6 +188,8 @@ pub struct WorkerState {
     /// IDs of the containers that an abandoned shutdown has left running. The kubelet exits then,
     /// so they are read only once.
     pub interrupted_by_shutdown: Option<BTreeSet<String>>,
+    /// Whether a shutdown interrupted a container that exited with code 0, by container ID.
+    pub interrupted_exits: BTreeMap<String, bool>,
     /// Whether the container of a Compose pod from 0.3.0 has a volume that only its image declares.
     /// `None` for other pods.
     pub has_image_volumes: Option<bool>,

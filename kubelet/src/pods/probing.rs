@@ -187,6 +187,15 @@ impl Worker {
         })
     }
 
+    /// Whether a container's latest readiness result is a failure, even if no sync has seen it.
+    pub(super) fn fails_readiness_probe(&self, id: &str) -> bool {
+        let is_relevant =
+            |update: &&ProbeUpdate| update.container_id == id && update.kind == Kind::Readiness;
+        let pending =
+            self.probe_updates.lock().iter().rfind(is_relevant).map(|update| update.is_success);
+        pending.or_else(|| self.state.lock().probe_results.get(id)?.ready) == Some(false)
+    }
+
     /// Moves pending probe results into the worker's state.
     pub(super) fn apply_probe_updates(&self) {
         let results = std::mem::take(&mut *self.probe_updates.lock());

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::Value;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use super::{
     model,
@@ -49,7 +49,7 @@ struct SyncState {
 /// State of the periodic volume refresh. It runs in the background, since drivers may take minutes
 /// and must not block pod updates.
 struct VolumeRefresh {
-    refresh: JoinSet<()>,
+    refresh: JoinSet<Option<()>>,
     last_refresh: Instant,
     /// Whether another refresh has become necessary since the last one started.
     is_due: bool,
@@ -128,7 +128,8 @@ impl Worker {
         let force_resend = Arc::clone(&target.force_resend);
         let (status, statuses) = watch::channel(Value::Null);
         let (sent_sender, sent) = watch::channel(Value::Null);
-        let reporter = tokio::spawn(reporter::run(target, statuses, sent_sender));
+        let _reporter =
+            AbortOnDropHandle::new(tokio::spawn(reporter::run(target, statuses, sent_sender)));
         self.watch_references(&initial_pod);
         let state = SyncState::new(Arc::clone(&initial_pod), status, sent, force_resend);
         tokio::select! {
@@ -137,7 +138,6 @@ impl Worker {
         }
         self.objects.subscribe(model::uid(&initial_pod), &BTreeSet::new(), &self.subscriber);
         self.probers.lock().clear();
-        reporter.abort();
     }
 
     /// Restores the worker's state from the API object, in case the pod ran before a kubelet
@@ -210,7 +210,7 @@ impl Worker {
             // deletion.
             let worker = Arc::clone(self);
             let pod = Arc::clone(&snapshot.pod);
-            tokio::spawn(async move { worker.release_volumes(&pod).await });
+            tokio::spawn(self.tasks.track(async move { worker.release_volumes(&pod).await }));
         }
         while volumes.refresh.try_join_next().is_some() {}
         volumes.is_due |= volumes.last_refresh.elapsed() >= RESYNC_PERIOD;
@@ -223,17 +223,22 @@ impl Worker {
             volumes.last_refresh = Instant::now();
             let worker = Arc::clone(self);
             let pod = Arc::clone(&snapshot.pod);
-            volumes.refresh.spawn(async move { worker.refresh_volumes(&pod).await });
+            volumes
+                .refresh
+                .spawn(self.tasks.track(async move { worker.refresh_volumes(&pod).await }));
         }
     }
 
     /// Runs one sync and returns the executed plan, or `None` if an urgent update interrupted it.
     async fn sync_once(
-        &self,
+        self: &Arc<Self>,
         snapshot: &Desired,
         desired: &mut watch::Receiver<Desired>,
         status: &watch::Sender<Value>,
     ) -> Option<Plan> {
+        let uid = model::uid(&snapshot.pod).to_owned();
+        let withdraw = Arc::clone(self).withdraw_unready_containers(uid, status.clone());
+        let _withdraw = AbortOnDropHandle::new(tokio::spawn(withdraw));
         let step = async {
             let (pod, observed, plan) = self.observe_and_plan(snapshot, status).await;
             self.execute_actions(&pod, &plan.actions, &observed).await;

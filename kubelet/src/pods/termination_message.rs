@@ -42,10 +42,8 @@ impl Worker {
                 container.exit_code,
                 container.finished_at,
             );
-            self.state
-                .lock()
-                .termination_messages
-                .insert(container.id.clone(), message(&file, &spec, container));
+            let message = message(&file, &spec, container);
+            self.state.lock().termination_messages.insert(container.id.clone(), message);
         }
     }
 }

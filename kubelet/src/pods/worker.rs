@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     Options,
+    blocking::BlockingTasks,
     health::NodeHealth,
     images::access::ImageAccess,
     metrics,
@@ -99,6 +100,8 @@ pub struct Shared {
     pub images: Arc<ImageAccess>,
     /// Used to terminate other pods.
     pub handle: Handle,
+    /// Runs the tasks that use the pods' files.
+    pub(super) tasks: BlockingTasks,
 }
 
 /// The long-lived state of a pod's worker.
@@ -116,6 +119,7 @@ pub struct Worker {
     pub(super) resource_managers: ResourceManagers,
     pub(super) images: Arc<ImageAccess>,
     pub(super) handle: Handle,
+    pub(super) tasks: BlockingTasks,
     pub(super) state: Mutex<WorkerState>,
     pub(super) recorder: Recorder,
     /// Notified on runtime events and probe results.
@@ -145,6 +149,7 @@ impl Worker {
             resource_managers,
             images,
             handle,
+            tasks,
         } = shared;
         let subscriber = Subscriber { wake: Arc::clone(&wake), ..Subscriber::default() };
         let pending_creates = TaskTracker::new();
@@ -162,6 +167,7 @@ impl Worker {
             resource_managers,
             images,
             handle,
+            tasks,
             state: Mutex::default(),
             recorder,
             wake,
@@ -187,10 +193,7 @@ impl Worker {
             self.probers.lock().clear();
             return (Pod::clone(&desired.pod), observed, Plan::default());
         }
-        interrupted::apply(&self.options.root, &desired.pod, &mut observed);
-        self.state.lock().interrupted_by_shutdown.get_or_insert_with(|| {
-            interrupted::still_running(&self.options.root, &desired.pod, &observed)
-        });
+        self.apply_interruptions(&desired.pod, &mut observed);
         let pod = self.allocate(&desired.pod, &observed);
         let now = Timestamp::now();
         self.apply_probe_updates();
@@ -257,6 +260,19 @@ impl Worker {
             self.report(&pod, &observed, &state, &plan, status);
         }
         (pod, observed, plan)
+    }
+
+    /// Reads which containers a shutdown has interrupted. The state is not locked meanwhile,
+    /// because the disk may hang.
+    fn apply_interruptions(&self, pod: &Pod, observed: &mut Observed) {
+        let root = &self.options.root;
+        let mut exits = self.state.lock().interrupted_exits.clone();
+        interrupted::apply(root, pod, observed, &mut exits);
+        self.state.lock().interrupted_exits = exits;
+        if self.state.lock().interrupted_by_shutdown.is_none() {
+            let running = interrupted::still_running(root, pod, observed);
+            self.state.lock().interrupted_by_shutdown = Some(running);
+        }
     }
 
     /// The pod's state in the runtime. Waits while the runtime is down: acting on a guess could

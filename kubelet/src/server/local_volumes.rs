@@ -1,13 +1,13 @@
 //! `/localVolumes/NAME`: directories on this node that back PVCs. POST creates one and returns its
 //! path, DELETE removes it, and GET reports whether it exists.
 
-use std::io;
-
 use http::{Method, Response, StatusCode};
 use kontiki_api::names;
 
 use super::{Body, json, text};
-use crate::{Options, volumes::local};
+use crate::{Options, blocking::ThreadLimit, volumes::local};
+
+static REQUESTS: ThreadLimit = ThreadLimit::new(16);
 
 /// Handles a request for the named volume's directory.
 pub async fn serve(options: &Options, method: &Method, name: &str) -> Response<Body> {
@@ -34,7 +34,7 @@ pub async fn serve(options: &Options, method: &Method, name: &str) -> Response<B
         }
         local::create(&root, &volume).map(|path| serde_json::json!({ "path": path }))
     };
-    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
+    let result = REQUESTS.run(work).await.flatten();
     if is_delete {
         local::sweep_in_background(options.root.clone());
     }

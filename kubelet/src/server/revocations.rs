@@ -17,6 +17,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum backoff while the server refuses the route: it is an older version, or its cluster has
 /// no revocations.
 const REFUSED_BACKOFF_MAX: Duration = Duration::from_secs(30);
+const SAVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Reads the saved list. A missing file is an empty list.
 pub fn read(file: &Path) -> std::io::Result<Revocations> {
@@ -33,8 +34,12 @@ pub async fn watch_and_save(
     list: &watch::Sender<Revocations>,
     save_error: &watch::Sender<Option<String>>,
 ) {
+    // Saving runs beside the watch, so that a hung disk delays no revocation.
+    tokio::join!(save_changes(file, list.subscribe(), save_error), watch_list(client, list));
+}
+
+async fn watch_list(client: &Client, list: &watch::Sender<Revocations>) {
     let mut delay = POLL_DELAY;
-    let mut is_saved = true;
     loop {
         let path = format!("{PATH}?known={}", list.borrow().digest());
         let response = client.request(Method::GET, path, "", Bytes::new()).await;
@@ -43,7 +48,6 @@ pub async fn watch_and_save(
             Ok(Ok(None)) => POLL_DELAY,
             Ok(Ok(Some(received))) => {
                 list.send_replace(received);
-                is_saved = false;
                 POLL_DELAY
             }
             Err(error) if error.status().is_none_or(|status| status.code >= 500) => {
@@ -51,16 +55,27 @@ pub async fn watch_and_save(
             }
             _ => Exponential::new(delay, REFUSED_BACKOFF_MAX).delay(1),
         };
-        if !is_saved {
-            let saved = save(file, list).await;
-            is_saved = saved.is_ok();
-            save_error.send_replace(saved.err().map(|error| format!("{error:#}")));
-        }
         tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.0))).await;
     }
 }
 
-async fn save(file: &Path, list: &watch::Sender<Revocations>) -> anyhow::Result<()> {
+async fn save_changes(
+    file: &Path,
+    mut list: watch::Receiver<Revocations>,
+    save_error: &watch::Sender<Option<String>>,
+) {
+    while list.changed().await.is_ok() {
+        let error = save(file, &list).await.err().map(|error| format!("{error:#}"));
+        let has_failed = error.is_some();
+        save_error.send_replace(error);
+        if has_failed {
+            tokio::time::sleep(SAVE_RETRY_DELAY.mul_f64(rand::random_range(0.5..1.0))).await;
+            list.mark_changed();
+        }
+    }
+}
+
+async fn save(file: &Path, list: &watch::Receiver<Revocations>) -> anyhow::Result<()> {
     let file = file.to_owned();
     let text = serde_json::to_vec(&*list.borrow())?;
     tokio::task::spawn_blocking(move || write_atomically(&file, &text, SECRET_FILE_MODE)).await?

@@ -5,7 +5,7 @@
 //! hook has drained would stay out of service.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
 };
@@ -50,9 +50,10 @@ pub(super) fn record(kubelet_root: &Path, pod: &Pod, container: &Container) -> i
     disk::replace(&file(kubelet_root, pod, container), &container.id)
 }
 
-fn is_recorded(kubelet_root: &Path, pod: &Pod, container: &Container) -> bool {
-    disk::read::<String>(&file(kubelet_root, pod, container))
-        .is_ok_and(|id| id.as_ref() == Some(&container.id))
+/// `None` if the record cannot be read.
+fn is_recorded(kubelet_root: &Path, pod: &Pod, container: &Container) -> Option<bool> {
+    let id = disk::read::<String>(&file(kubelet_root, pod, container)).ok()?;
+    Some(id.as_ref() == Some(&container.id))
 }
 
 /// The IDs of the containers that an abandoned shutdown has left running.
@@ -60,20 +61,33 @@ pub fn still_running(kubelet_root: &Path, pod: &Pod, observed: &Observed) -> BTr
     let running =
         observed.containers.iter().filter(|container| container.state == ContainerState::Running);
     running
-        .filter(|container| is_recorded(kubelet_root, pod, container))
+        .filter(|container| is_recorded(kubelet_root, pod, container) == Some(true))
         .map(|container| container.id.clone())
         .collect()
 }
 
 /// Turns the successful exit of each interrupted container into a failure, to which the restart
-/// policy then applies.
-pub fn apply(kubelet_root: &Path, pod: &Pod, observed: &mut Observed) {
+/// policy then applies. `cache` holds by container ID whether it was interrupted, so that the syncs
+/// of a running pod do not depend on the disk.
+pub fn apply(
+    kubelet_root: &Path,
+    pod: &Pod,
+    observed: &mut Observed,
+    cache: &mut BTreeMap<String, bool>,
+) {
+    let previous = std::mem::take(cache);
     for container in &mut observed.containers {
         let has_succeeded = container.state == ContainerState::Exited && container.exit_code == 0;
-        if has_succeeded
-            && runs_to_completion(pod, &container.name)
-            && is_recorded(kubelet_root, pod, container)
-        {
+        if !has_succeeded || !runs_to_completion(pod, &container.name) {
+            continue;
+        }
+        let cached = previous.get(&container.id).copied();
+        let Some(is_interrupted) = cached.or_else(|| is_recorded(kubelet_root, pod, container))
+        else {
+            continue;
+        };
+        cache.insert(container.id.clone(), is_interrupted);
+        if is_interrupted {
             container.exit_code = EXIT_CODE;
             container.reason = REASON.to_owned();
             container.message = MESSAGE.to_owned();
@@ -120,7 +134,7 @@ mod tests {
             record(root.path(), &pod, &completed(name, "stopped")).unwrap();
             let containers = vec![completed(name, "stopped"), completed(name, "next")];
             let mut observed = Observed { containers, ..Observed::default() };
-            apply(root.path(), &pod, &mut observed);
+            apply(root.path(), &pod, &mut observed, &mut BTreeMap::new());
             let codes: Vec<i32> =
                 observed.containers.iter().map(|container| container.exit_code).collect();
             assert_eq!(codes, [exit_code, 0], "{policy} {name}");

@@ -183,12 +183,12 @@ impl MemoryManager {
         let nodes = nodes.ok_or_else(|| {
             AdmissionError::unexpected("[memorymanager] failed to find the default preferred hint")
         })?;
-        let mut assignments = self.assignments.lock();
-        assignments
+        self.assignments
+            .lock()
             .entry(model::uid(pod).to_owned())
             .or_default()
             .insert(spec.name.clone(), Block { nodes, amounts });
-        self.write_checkpoint(&assignments);
+        self.write_checkpoint();
         Ok(())
     }
 
@@ -227,8 +227,10 @@ impl MemoryManager {
         let mut assignments = self.assignments.lock();
         let before = assignments.len();
         assignments.retain(|pod, _| is_kept(pod));
-        if assignments.len() != before {
-            self.write_checkpoint(&assignments);
+        let has_changed = assignments.len() != before;
+        drop(assignments);
+        if has_changed {
+            self.write_checkpoint();
         }
     }
 
@@ -237,8 +239,9 @@ impl MemoryManager {
         self.assignments.lock().contains_key(pod)
     }
 
-    fn write_checkpoint(&self, assignments: &Assignments) {
-        if let Err(error) = disk::replace(&self.file, assignments) {
+    fn write_checkpoint(&self) {
+        let write = |assignments: &Assignments| disk::replace(&self.file, assignments);
+        if let Err(error) = disk::save_snapshot(&self.assignments, write) {
             tracing::error!(%error, "cannot save the memory assignments");
         }
     }

@@ -28,6 +28,7 @@ use super::{
     runtime_config::{self, PORT_MAPPINGS},
 };
 use crate::{
+    blocking::in_place,
     disk,
     key_locks::KeyLocks,
     network::{load_balancers::LoopbackRange, namespace, pod::INTERFACE},
@@ -366,7 +367,7 @@ impl Manager {
 
     fn remove(&self, id: &str) -> Result<()> {
         self.entries.lock().remove(id);
-        match fs::remove_file(self.file(id)) {
+        match in_place(|| fs::remove_file(self.file(id))) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => Ok(removed?),
         }

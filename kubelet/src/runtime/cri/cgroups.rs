@@ -11,6 +11,7 @@ use async_trait::async_trait;
 
 use super::{Cri, api, config::CgroupFeatures, failed};
 use crate::{
+    blocking,
     cgroups::{CgroupDriver, Hierarchies, table::Version},
     disk::{device, file_system},
     network::{pod::INTERFACE, traffic},
@@ -196,19 +197,19 @@ impl CgroupManager for Cri {
 
     async fn node_stats(&self) -> Result<NodeStats, RuntimeError> {
         let images = self.shared.image_fs.lock().clone();
-        self.with_cgroups("read stats", move |Cgroups { hierarchies, driver }| {
+        let image_bytes = images.used_bytes;
+        let read_disk = move || {
             // containerd creates its snapshot directory on first use.
             let existing = images
                 .mount_point
                 .ancestors()
                 .find(|directory| directory.exists())
                 .unwrap_or(&images.mount_point);
-            Ok(NodeStats {
-                file_system: file_system(existing),
-                device: device(existing),
-                image_bytes: images.used_bytes,
-                ..driver.node_stats(hierarchies)
-            })
+            (file_system(existing), device(existing))
+        };
+        let (file_system, device) = blocking::query(read_disk).await.unwrap_or_default();
+        self.with_cgroups("read stats", move |Cgroups { hierarchies, driver }| {
+            Ok(NodeStats { file_system, device, image_bytes, ..driver.node_stats(hierarchies) })
         })
         .await
     }

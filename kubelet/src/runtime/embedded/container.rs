@@ -33,6 +33,8 @@ use crate::{
 
 /// How long to wait for a container to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stop waits for the shim to send a signal. It outlasts the stalls of a slow disk.
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(12);
 
 impl Embedded {
     /// Creates a container's record, cgroup, rootfs and OCI configuration.
@@ -398,11 +400,18 @@ impl Embedded {
         if self.shared.state.is_stopped(id) {
             return Ok(());
         }
-        self.signal(&record, record.stop_signal).await;
+        // The request stays in the socket of a shim that does not respond in time.
+        drop(tokio::time::timeout(SIGNAL_TIMEOUT, self.signal(&record, record.stop_signal)).await);
         if tokio::time::timeout(grace, self.wait_until_stopped(id)).await.is_ok() {
             return Ok(());
         }
-        self.signal(&record, nix::libc::SIGKILL).await;
+        let mut kill = std::pin::pin!(self.signal(&record, nix::libc::SIGKILL));
+        if tokio::time::timeout(SIGNAL_TIMEOUT, &mut kill).await.is_err() {
+            // The shim is stuck, as on a hung disk. Killing the processes without it closes their
+            // connections.
+            self.shared.options.hierarchies.kill(&record.cgroup);
+            kill.await;
+        }
         if tokio::time::timeout(KILL_TIMEOUT, self.wait_until_stopped(id)).await.is_err() {
             self.shared.options.hierarchies.kill(&record.cgroup);
             return Err(failed("stop container", "the container did not exit after SIGKILL"));

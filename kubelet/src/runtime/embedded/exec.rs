@@ -133,7 +133,9 @@ impl Embedded {
             .state
             .container(id)
             .ok_or_else(|| RuntimeError::NotFound(format!("container {id}")))?;
-        run_to_completion(&self.shim(&record.sandbox_id), id, command, timeout).await
+        let limit = self.shared.state.command_limit(&record.sandbox_id);
+        let shim = self.shim(&record.sandbox_id).with_call_limit(limit);
+        run_to_completion(&shim, id, command, timeout).await
     }
 
     /// Runs a command with its streams attached.

@@ -55,6 +55,7 @@ use super::{
     SandboxConfig, SandboxStats,
 };
 use crate::{
+    blocking::QUERIES,
     cgroups::{CgroupDriver, Hierarchies},
     images::{BeforeCommit, ImageRecord, ImageStore, Puller},
     network::{
@@ -351,7 +352,10 @@ impl ImageService for Embedded {
     }
 
     async fn list_images(&self) -> Result<Vec<Image>, RuntimeError> {
-        Ok(self.shared.options.images.list().iter().map(|record| convert_image(record)).collect())
+        let images = Arc::clone(&self.shared.options.images);
+        let records = QUERIES.run(move || images.list()).await;
+        let records = records.map_err(|error| failed("list images", error))?;
+        Ok(records.iter().map(|record| convert_image(record)).collect())
     }
 
     async fn remove_image(&self, image: &str) -> Result<(), RuntimeError> {

@@ -8,6 +8,7 @@ use std::{
     },
     path::{Path, PathBuf},
     process::Stdio,
+    sync::Arc,
     time::Duration,
 };
 
@@ -16,7 +17,10 @@ use kontiki_shim::{
     frame,
     protocol::{ContainerStatus, READY, Reply, Request, SETTINGS, SOCKET, Settings},
 };
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, BufReader},
+    sync::Semaphore,
+};
 
 use crate::open_files;
 
@@ -29,6 +33,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct Shim {
     directory: PathBuf,
+    call_limit: Option<Arc<Semaphore>>,
 }
 
 /// The shim's first reply to a request.
@@ -44,7 +49,12 @@ pub struct Response {
 
 impl Shim {
     pub fn new(directory: PathBuf) -> Self {
-        Self { directory }
+        Self { directory, call_limit: None }
+    }
+
+    /// Makes each call hold a permit until the shim responds, even if its caller is cancelled.
+    pub fn with_call_limit(self, call_limit: Option<Arc<Semaphore>>) -> Self {
+        Self { call_limit, ..self }
     }
 
     pub fn has_socket(&self) -> bool {
@@ -98,8 +108,15 @@ impl Shim {
     /// shim's message.
     pub async fn call(&self, request: Request, descriptors: Vec<OwnedFd>) -> Result<Response> {
         let path = self.directory.join(SOCKET);
-        let response =
-            tokio::task::spawn_blocking(move || call(&path, &request, &descriptors)).await??;
+        let permit = match self.call_limit.clone() {
+            Some(limit) => Some(limit.acquire_owned().await?),
+            None => None,
+        };
+        let task = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            call(&path, &request, &descriptors)
+        });
+        let response = task.await??;
         match response.reply {
             Reply::Failed { message } => bail!(message),
             _ => Ok(response),

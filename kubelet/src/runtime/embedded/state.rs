@@ -3,11 +3,11 @@
 //! Invariant: a container that has exited never returns to running, in whatever order its events
 //! arrive.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use kontiki_shim::protocol::ContainerStatus;
 use parking_lot::Mutex;
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{Semaphore, broadcast, watch};
 
 use super::records::{ContainerRecord, SandboxRecord};
 use crate::runtime::{Container, ContainerState, Sandbox, SandboxState};
@@ -21,6 +21,9 @@ struct SandboxEntry {
     /// Whether the sandbox is reported as not ready although its shim is running, so that the
     /// kubelet replaces it.
     is_retired: bool,
+    /// Admits one request to start a probe's or hook's command. The shim handles requests serially,
+    /// and while it waits for a hung disk, each further probe would block another thread.
+    command_limit: Arc<Semaphore>,
 }
 
 struct ContainerEntry {
@@ -58,10 +61,9 @@ impl State {
 
     pub fn add_sandbox(&self, record: SandboxRecord, ready: bool) {
         let pod_uid = record.pod_uid.clone();
-        self.tables
-            .lock()
-            .sandboxes
-            .insert(record.id.clone(), SandboxEntry { record, ready, is_retired: false });
+        let command_limit = Arc::new(Semaphore::new(1));
+        let entry = SandboxEntry { record, ready, is_retired: false, command_limit };
+        self.tables.lock().sandboxes.insert(entry.record.id.clone(), entry);
         self.notify(&pod_uid);
     }
 
@@ -72,6 +74,10 @@ impl State {
 
     pub fn sandbox(&self, id: &str) -> Option<SandboxRecord> {
         self.tables.lock().sandboxes.get(id).map(|entry| entry.record.clone())
+    }
+
+    pub fn command_limit(&self, sandbox: &str) -> Option<Arc<Semaphore>> {
+        self.tables.lock().sandboxes.get(sandbox).map(|entry| Arc::clone(&entry.command_limit))
     }
 
     /// The hostPorts of the ready sandboxes, each with its target pod IP.

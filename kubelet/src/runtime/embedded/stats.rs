@@ -4,6 +4,7 @@ use std::fs;
 
 use super::{Embedded, blocking};
 use crate::{
+    blocking::query,
     cgroups::CgroupDriver,
     dir_size,
     disk::{DiskUsage, device, file_system},
@@ -76,16 +77,16 @@ impl Embedded {
 
     pub(super) async fn read_node_stats(&self) -> Result<NodeStats, RuntimeError> {
         let runtime = self.clone();
-        blocking("read stats", move || {
+        let read_disk = move || {
             let options = &runtime.shared.options;
-            let image_bytes = options.images.list().iter().map(|image| image.size).sum();
-            let cgroups = CgroupDriver::Cgroupfs.node_stats(&options.hierarchies);
-            Ok(NodeStats {
-                file_system: file_system(&options.data),
-                device: device(&options.data),
-                image_bytes,
-                ..cgroups
-            })
+            let image_bytes: u64 = options.images.list().iter().map(|image| image.size).sum();
+            (file_system(&options.data), device(&options.data), image_bytes)
+        };
+        let (file_system, device, image_bytes) = query(read_disk).await.unwrap_or_default();
+        let runtime = self.clone();
+        blocking("read stats", move || {
+            let cgroups = CgroupDriver::Cgroupfs.node_stats(&runtime.shared.options.hierarchies);
+            Ok(NodeStats { file_system, device, image_bytes, ..cgroups })
         })
         .await
     }

@@ -14,12 +14,15 @@ use std::{
 };
 
 use super::tail;
+use crate::blocking::ThreadLimit;
 
 /// Size of each read.
 const CHUNK_BYTES: u64 = 64 * 1024;
 /// Attempts and delay for opening a missing log. Its path briefly does not exist during a rotation.
 const OPEN_ATTEMPTS: u32 = 5;
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+static READS: ThreadLimit = ThreadLimit::new(32);
 
 pub struct Reader {
     path: PathBuf,
@@ -111,7 +114,7 @@ impl Reader {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    READS.run(work).await?
 }
 
 #[cfg(test)]

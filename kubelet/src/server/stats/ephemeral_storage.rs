@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{CONCURRENCY, PodStats};
 use crate::{
-    Options, dir_size,
+    Options, blocking, dir_size,
     disk::{self, DiskUsage},
     runtime::FileSystem,
     volumes,
@@ -67,8 +67,7 @@ async fn measure_pod(root: PathBuf, pod: Arc<Pod>, logs: Vec<PathBuf>) -> Epheme
 
 async fn measure_volume(volume: &Volume, directory: PathBuf) -> VolumeUsage {
     let path = directory.clone();
-    let fs_stats =
-        tokio::task::spawn_blocking(move || disk::file_system(&path)).await.unwrap_or_default();
+    let fs_stats = blocking::query(move || disk::file_system(&path)).await.unwrap_or_default();
     let on_disk = volume.empty_dir.as_ref().is_some_and(
         |empty| !matches!(empty.medium.as_deref(), Some(medium) if !medium.is_empty()),
     );
