@@ -25,8 +25,8 @@ pub struct ControllerFlags {
     /// Seconds without a heartbeat after which a node is marked not ready
     #[arg(long, default_value_t = 50, env = "KONTIKI_NODE_MONITOR_GRACE_PERIOD_SECONDS")]
     node_monitor_grace_period_seconds: u64,
-    /// Replace the pods of a node that has been unreachable this long, such as 5s; `never` waits
-    /// for their tolerations
+    /// Replace the pods of a node that has been unreachable or had a failed disk this long, such
+    /// as 5s; `never` waits for their tolerations
     #[arg(long, value_name = "DURATION", default_value = "never", env = "KONTIKI_FAILOVER_AFTER")]
     failover_after: Delay,
     /// Failed nodes per second and zone whose pods are evicted; 0 disables eviction

@@ -91,7 +91,8 @@ pub struct Arguments {
         env = "KONTIKI_DISABLE_INGRESS"
     )]
     disable_ingress: Option<bool>,
-    /// Replace the pods of a node that has been unreachable this long, such as 5s [default: never]
+    /// Replace the pods of a node that has been unreachable or had a failed disk this long, such
+    /// as 5s [default: never]
     #[arg(long, value_name = "DURATION", env = "KONTIKI_FAILOVER_AFTER")]
     failover_after: Option<kontiki_controllers::failover::Delay>,
     /// Keep sending traffic to an unreachable node until it is NotReady, as Kubernetes does

@@ -5,8 +5,10 @@
 //! Each agent reports unresponsive peers in an annotation on its own Node. This controller then
 //! probes the reported node's kubelet port, where the kernel responds even if the agent is down.
 //! `detector` decides which nodes are lost, and `policy` decides which pods fail over.
+//! `disk` applies that policy to nodes whose data disk has failed.
 
 mod detector;
+mod disk;
 mod policy;
 mod workloads;
 
@@ -102,7 +104,8 @@ pub fn start(context: &Arc<Context>, cancel: CancellationToken) -> BoxFuture<'st
             }
         }
     };
-    Box::pin(async move { cancel.run_until_cancelled(work).await.unwrap_or(()) })
+    let work = futures::future::join(work, disk::start(context));
+    Box::pin(async move { cancel.run_until_cancelled(work).await.map_or((), drop) })
 }
 
 struct Failover {
@@ -211,7 +214,8 @@ impl Failover {
         let rates = &context.options.eviction_rates;
         if self.permitted_nodes.contains(name) || self.limiter.try_acquire(rates, node, now) {
             self.permitted_nodes.insert(name.clone());
-            let deletions: Vec<_> = pods.iter().map(|(_, pod)| delete(&context, pod)).collect();
+            let deletions: Vec<_> =
+                pods.iter().map(|(_, pod)| delete(&context, pod, "is unreachable")).collect();
             for ((_, pod), result) in pods.iter().zip(futures::future::join_all(deletions).await) {
                 match result {
                     Ok(is_deleted) => {
@@ -265,8 +269,9 @@ fn warn(context: &Context, object: &ObjectReference, reason: &str, message: Stri
 }
 
 /// Deletes a pod, or returns false if a writable shared volume blocks its failover. The deletion is
-/// graceful, so the Pod object remains until its kubelet has stopped it.
-async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
+/// graceful, so the Pod object remains until its kubelet has stopped it. `cause` follows the node's
+/// name in the event.
+async fn delete(context: &Context, pod: &Pod, cause: &str) -> Result<bool, Error> {
     let meta = &pod.metadata;
     let node = &pod.spec.node_name;
     let live: policy::PodVolumes = context.client().get(PODS, &meta.namespace, &meta.name).await?;
@@ -278,7 +283,7 @@ async fn delete(context: &Context, pod: &Pod) -> Result<bool, Error> {
         warn(context, &reference(meta, PODS), "FailoverBlocked", message);
         return Ok(false);
     }
-    let message = format!("Deleting the pod, because node {node} is unreachable");
+    let message = format!("Deleting the pod, because node {node} {cause}");
     disruption_target::mark(context, pod, "DeletionByFailover", &message).await?;
     context
         .client()

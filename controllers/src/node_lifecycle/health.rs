@@ -15,11 +15,16 @@ pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// Taint of a cordoned node.
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
+/// Condition of a node whose data disk accepts no synced writes. Its agent removes it on recovery.
+pub const DATA_DISK_FAILED: &str = "DataDiskFailed";
+/// Taint of a node with that condition.
+pub const DATA_DISK_FAILED_TAINT: &str = "kontiki.io/data-disk-failed";
 /// Conditions that the kubelet maintains, and that go stale when its heartbeats stop.
 const KUBELET_CONDITIONS: [&str; 4] =
     [condition_type::READY, "MemoryPressure", "DiskPressure", "PIDPressure"];
 /// Conditions that prevent scheduling, and their taints.
-const CONDITION_TAINTS: [(&str, &str); 4] = [
+const CONDITION_TAINTS: [(&str, &str); 5] = [
+    (DATA_DISK_FAILED, DATA_DISK_FAILED_TAINT),
     ("MemoryPressure", "node.kubernetes.io/memory-pressure"),
     ("DiskPressure", "node.kubernetes.io/disk-pressure"),
     ("PIDPressure", "node.kubernetes.io/pid-pressure"),
