@@ -18,6 +18,7 @@ use jiff::Timestamp;
 use kontiki_backoff::Exponential;
 use kontiki_client::{Client, https::HttpsTransport};
 use kontiki_host::files::{PUBLIC_FILE_MODE, write_atomically};
+use kontiki_kubelet::health::NodeHealth;
 use kontiki_node::{agent, client, files, sleep_with_jitter};
 use kontiki_pki::CertificateKeyPair;
 use tokio::sync::watch;
@@ -287,7 +288,7 @@ impl EnrolledAgent {
             || self.renew(self.state.get().name),
         ));
         tokio::select! {
-            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), stop.clone(), machine_shutdown.clone()) => result?,
+            result = agent::run_with(options, Arc::clone(&transport), Some(renewal), NodeHealth::default(), stop.clone(), machine_shutdown.clone()) => result?,
             () = self.watch_cluster_info(transport, rotation_sender) => {}
             () = self.keep_certificate_current(rotation, renewal_sender) => {}
             () = rotate_cas => {}

@@ -274,6 +274,8 @@ pub struct ServerStatus {
     /// A warning, if the server's disk is nearly full.
     #[serde(rename = "full_disk")]
     pub disk_warning: Option<String>,
+    /// Why the data disk of the server's agent accepts no synced writes.
+    pub disk_failure: Option<String>,
     /// False for a version that accepts revoked certificates.
     #[serde(default)]
     pub enforces_revocations: bool,

@@ -1,12 +1,18 @@
 //! Decides whether the file system of a directory is nearly full.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// A large disk with this much free space is not nearly full, however small the fraction is.
 const SUFFICIENT_FREE_BYTES: u64 = 10 << 30;
 
-/// Describes the file system of `directory` if it is nearly full.
-pub fn describe_shortage(directory: &Path) -> Option<String> {
+/// Describes the first nearly full file system among those of `directories`. Returns `None` also if
+/// one of them hangs.
+pub async fn find_shortage(directories: [PathBuf; 2]) -> Option<String> {
+    let find = move || directories.iter().find_map(|directory| describe_shortage(directory));
+    kontiki_kubelet::blocking::query(find).await.flatten()
+}
+
+fn describe_shortage(directory: &Path) -> Option<String> {
     let stats = nix::sys::statvfs::statvfs(directory).ok()?;
     let bytes = [stats.blocks_available(), stats.blocks()]
         .map(|blocks| blocks.saturating_mul(stats.fragment_size()));

@@ -10,6 +10,7 @@ pub mod api_server;
 pub mod client;
 pub mod container_cgroup;
 pub mod disk;
+pub mod disk_check;
 pub mod files;
 pub mod kubeconfig;
 pub mod preflight;

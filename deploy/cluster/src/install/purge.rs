@@ -18,13 +18,14 @@ use crate::protocol::Role;
 
 /// Name of the lock file. Its presence also identifies a server's state directory.
 pub(super) const LOCK: &str = "node.lock";
-const AGENT_ENTRIES: [&str; 10] = [
+const AGENT_ENTRIES: [&str; 11] = [
     "checkpoints",
     "cni",
     "containers",
     "images",
     "kubelet",
     "pki",
+    kontiki_node::disk_check::FILE,
     "dns.json",
     "node.json",
     "node-secret",

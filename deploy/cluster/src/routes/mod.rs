@@ -17,6 +17,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::future::BoxFuture;
 use kontiki_api::{revocation::PATH as REVOCATIONS, status::Status};
 use kontiki_apiserver::service::{Call, ExtraRoutes};
+use kontiki_node::disk::find_shortage;
 use kontiki_pki::CertificateAuthority;
 use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
 use kontiki_store::kv::Kv;
@@ -87,13 +88,17 @@ impl Routes {
             });
         }
         let options = &self.context.server.options;
+        let disk_failure = self.context.node_health.disk_failure.borrow().clone();
+        let disk_warning = match disk_failure {
+            Some(_) => None,
+            None => find_shortage([options.store_directory(), options.directory()]).await,
+        };
         let divergence = self.context.store.divergence();
         ServerStatus {
             diverged: divergence.diverged,
             disputed: divergence.disputed,
-            disk_warning: [options.store_directory(), options.directory()]
-                .iter()
-                .find_map(|directory| kontiki_node::disk::describe_shortage(directory)),
+            disk_warning,
+            disk_failure,
             enforces_revocations: true,
             leader: leadership.leader_id,
             term: Some(leadership.term),

@@ -5,6 +5,7 @@
 //! the member to the store, so that invalid options never leave a half-added member.
 
 mod credentials;
+mod disk_failure;
 mod enrollment;
 mod exclusion;
 mod explicit;
@@ -25,11 +26,12 @@ use std::{
 use anyhow::{Context, Result};
 use kontiki_apiserver::service::Handle;
 use kontiki_client::{Client, https::HttpsTransport};
+use kontiki_kubelet::health::NodeHealth;
 use kontiki_node::api_server::EncryptionConfigFile;
 use kontiki_node::{agent, client, server};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 pub(super) use self::membership::check_epoch;
 pub use self::{enrollment::enroll, explicit::run_explicit, reset::reset, resync::is_quarantined};
@@ -183,6 +185,8 @@ pub(super) struct ServerContext {
     pub self_removal: tokio::sync::RwLock<()>,
     /// The current failures of each background task.
     pub problems: Mutex<BTreeMap<&'static str, Vec<String>>>,
+    /// The state of the server's agent. It never changes if there is none.
+    pub node_health: NodeHealth,
 }
 
 impl EnrolledServer {
@@ -239,6 +243,9 @@ impl EnrolledServer {
         on_created: fn(&CreatedCluster),
         cancel: CancellationToken,
     ) -> Result<()> {
+        // The server cancels `cancel` when it fails, and its agent may outlive that.
+        let stop_agent = cancel.child_token();
+        let cancel = cancel.child_token();
         options.api_server.listen.address.set_ip(self.settings().listen_address(self.address()));
         options.api_server.settings.anonymous.allow(&PUBLIC_PATHS);
         let manages_encryption =
@@ -271,6 +278,7 @@ impl EnrolledServer {
             ca_step: Mutex::default(),
             self_removal: tokio::sync::RwLock::default(),
             problems: Mutex::default(),
+            node_health: NodeHealth::default(),
         });
         Box::pin(tasks::revocations::load(&context)).await?;
         api.handle().add_routes(Arc::new(Routes::new(Arc::clone(&context))));
@@ -289,6 +297,7 @@ impl EnrolledServer {
                     Arc::clone(&context),
                     api_handle.clone(),
                     cancel.clone(),
+                    stop_agent,
                 ),
                 &runtime,
             );
@@ -326,6 +335,7 @@ async fn run_agent(
     context: Arc<ServerContext>,
     api: Handle,
     cancel: CancellationToken,
+    stop_agent: CancellationToken,
 ) -> Result<()> {
     agent::warn_if_rotation_is_ignored(&agent.options, true);
     let reserved = &mut agent.options.reserved;
@@ -343,11 +353,17 @@ async fn run_agent(
         BOOTSTRAP_TIMEOUT
     };
     drop(tokio::time::timeout(timeout, cancel.run_until_cancelled(api.bootstrapped())).await);
+    let _stopper = AbortOnDropHandle::new(tokio::spawn(disk_failure::stop_agent_after_server(
+        cancel.clone(),
+        stop_agent.clone(),
+        agent.options.data_dir.clone(),
+    )));
     if let Err(error) = agent::run_with(
         agent.options,
         transport,
         None,
-        cancel.child_token(),
+        context.node_health.clone(),
+        stop_agent,
         agent.machine_shutdown,
     )
     .await

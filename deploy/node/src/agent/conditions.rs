@@ -10,6 +10,7 @@ use kontiki_api::{
     resources::NODES,
 };
 use kontiki_client::{Client, Patch};
+pub use kontiki_controllers::node_lifecycle::health::DATA_DISK_FAILED;
 use kontiki_kubelet::{health::NodeHealth, network::routes};
 use kontiki_proxy::{
     endpoints::Family,
@@ -32,7 +33,8 @@ pub const RESETS: &str = "ConnectionResetsFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
-const CONDITION_TYPES: [&str; 12] = [
+const CONDITION_TYPES: [&str; 13] = [
+    DATA_DISK_FAILED,
     INGRESS,
     APPARMOR,
     DETECTOR,
@@ -112,7 +114,7 @@ impl Reporter {
         let mut published: Option<(Messages, Instant)> = None;
         loop {
             sleep_with_jitter(INTERVAL).await;
-            let messages = self.messages();
+            let messages = self.messages(self.disk_message().await);
             let resync =
                 if messages.is_empty() { RESYNC_INTERVAL } else { FAILING_RESYNC_INTERVAL };
             if published
@@ -129,7 +131,15 @@ impl Reporter {
         }
     }
 
-    fn messages(&self) -> Messages {
+    async fn disk_message(&self) -> Option<(&'static str, String)> {
+        let failure = self.health.disk_failure.borrow().clone();
+        match failure {
+            Some(cause) => Some((DATA_DISK_FAILED, cause)),
+            None => Some((DISK, disk::find_shortage(self.directories.clone()).await?)),
+        }
+    }
+
+    fn messages(&self, disk: Option<(&'static str, String)>) -> Messages {
         let network = self.network.current().into_iter().map(|(part, error)| match part {
             Component::BaseRules(_)
             | Component::RejectedServices(_)
@@ -145,10 +155,6 @@ impl Reporter {
         });
         let renewal =
             self.renewal.as_ref().and_then(|error| Some((RENEWAL, error.borrow().clone()?)));
-        let disk = self
-            .directories
-            .iter()
-            .find_map(|directory| Some((DISK, disk::describe_shortage(directory)?)));
         let apparmor = kontiki_kubelet::apparmor::load_failure().map(|error| (APPARMOR, error));
         let path_failure =
             self.pod_network.failure.borrow().clone().map(|error| (POD_NETWORK, error));

@@ -3,6 +3,7 @@
 mod certificate_rotation;
 pub mod conditions;
 pub mod detection;
+mod disk_failure;
 mod hidden_paths;
 mod hooks;
 mod options;
@@ -23,6 +24,7 @@ use kontiki_client::{
     https::{HttpsConfig, HttpsTransport},
 };
 use kontiki_kubelet::{
+    blocking::in_own_task,
     cgroups::{Hierarchies, capacity},
     configuration::Configuration,
     health::NodeHealth,
@@ -65,7 +67,7 @@ pub async fn run(
 ) -> Result<()> {
     warn_if_rotation_is_ignored(&options, false);
     let transport = connect(&options)?;
-    run_with(options, transport, None, cancel, machine_shutdown).await
+    run_with(options, transport, None, NodeHealth::default(), cancel, machine_shutdown).await
 }
 
 /// Creates the agent's transport to the API servers. The caller can update its server list later.
@@ -83,11 +85,12 @@ pub fn connect(options: &Options) -> Result<Arc<HttpsTransport>> {
 }
 
 /// Like [`run`], with an existing transport. If the agent renews its own certificate, `renewal`
-/// provides the last renewal error.
+/// provides the last renewal error. The agent reports its state to `health`.
 pub async fn run_with(
     options: Options,
     transport: Arc<HttpsTransport>,
     renewal: Option<watch::Receiver<Option<String>>>,
+    health: NodeHealth,
     cancel: CancellationToken,
     machine_shutdown: CancellationToken,
 ) -> Result<()> {
@@ -98,7 +101,6 @@ pub async fn run_with(
     let image_credentials = credential_providers(options.credential_providers.as_ref())?;
     let client = Client::new(transport.clone(), &client::user_agent("kubelet"));
     let pod_network = routes::State::default();
-    let health = NodeHealth::default();
     let reserved = ports::reserved(&options);
     let hierarchies =
         Hierarchies::detect(&options.cgroup_root).context("detect the cgroup hierarchies")?;
@@ -109,6 +111,7 @@ pub async fn run_with(
     }
     files::restrict_to_owner(&options.data_dir);
     files::restrict_to_owner(&checkpoints);
+    disk_failure::start(&options, &health, Arc::clone(&transport), &cancel);
     let port_owners = kontiki_proxy::ports::Ports::load(&checkpoints);
     let failures = Failures::default();
     let unreachable = watch::Sender::default();
@@ -251,11 +254,12 @@ async fn run_components(
             cancel.cancel();
             anyhow::Ok(())
         },
+        // A hung disk can block the kubelet's task, so the network has its own.
         async {
-            kontiki_proxy::run(proxy, cancel.clone()).await;
+            in_own_task(kontiki_proxy::run(proxy, cancel.clone())).await;
             anyhow::Ok(())
         },
-        async { routes.await.context("routes") },
+        async { in_own_task(Box::pin(routes)).await.context("routes") },
         async {
             // The kubelet is polled first and opens its port before its first await. Readiness does
             // not wait for an API server, so that an unavailable server cannot block the machine's

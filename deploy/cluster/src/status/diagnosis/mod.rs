@@ -4,6 +4,7 @@
 //! skip machines that are known to be down.
 
 mod divergence;
+mod failed_disks;
 mod nodes;
 mod servers;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
         return summarize(observed, Health::Stopped, diagnosis.problems, now);
     }
     diagnosis.check_divergence();
+    diagnosis.check_failed_disks();
     diagnosis.check_servers();
     diagnosis.check_nodes(now);
     diagnosis.check_workloads(now);

@@ -70,6 +70,25 @@ fn check(change: impl FnOnce(&mut Observation, &mut Objects), expected: &[&str])
 }
 
 #[test]
+fn failed_disk_is_reported_once_and_without_its_symptoms() {
+    let failed = || node("s3", &["Ready", "DataDiskFailed", "RevocationsNotSaved"]);
+    let expected = ["the data disk of s3 has failed: why"];
+    let store_stopped = |observed: &mut Observation, objects: &mut Objects| {
+        observed.members[2].status = None;
+        objects.nodes[2] = failed();
+    };
+    check(store_stopped, &expected);
+    let node_not_updated = |observed: &mut Observation, _: &mut Objects| {
+        observed.members[2].status.as_mut().unwrap().disk_failure = Some("why".to_owned());
+    };
+    check(node_not_updated, &expected);
+    let turned_off = |_: &mut Observation, objects: &mut Objects| {
+        objects.nodes[2] = node("s3", &["Ready", "DataDiskFailed", "Unreachable"]);
+    };
+    check(turned_off, &["node s3 is unreachable"]);
+}
+
+#[test]
 fn diverged_server_is_reported_once_with_the_resync_command() {
     let quarantine = |observed: &mut Observation, objects: &mut Objects| {
         observed.members[0].status.as_mut().unwrap().diverged.insert(3);
