@@ -2,6 +2,8 @@
 //! no test can pass through Kubernetes' standard node timeouts.
 
 mod alone;
+mod disks;
+mod faulty_disk;
 mod ingress;
 mod owners;
 mod pods;
@@ -49,6 +51,9 @@ pub fn cases() -> Vec<Case> {
         ("resets", resets::TESTS),
         ("traffic", traffic::TESTS),
     ])
+    .into_iter()
+    .chain(disks::cases())
+    .collect()
 }
 
 /// The machines `m0`, `m1` and so on, at 192.0.2.10 and up. Servers come first, then agents.
