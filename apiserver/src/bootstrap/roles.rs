@@ -29,12 +29,15 @@ role kube-system/kontiki:cluster-dns
   core | configmaps | get list watch | kube-dns
 role kube-system/kontiki:pod-network
   core | configmaps | get list watch | kontiki-pod-network
+role kube-system/kontiki:load-balancer
+  core | configmaps | get list watch | kontiki-load-balancer
 bind kontiki:controller-manager kontiki:controller-manager user=system:kube-controller-manager
 bind kontiki:revocation-reader kontiki:revocation-reader group=system:nodes
 bind kontiki:node-proxier system:node-proxier group=system:nodes
 bind kontiki:network-policies kontiki:network-policies group=system:nodes
 bind kube-system/kontiki:cluster-dns Role:kontiki:cluster-dns group=system:nodes
 bind kube-system/kontiki:pod-network Role:kontiki:pod-network group=system:nodes
+bind kube-system/kontiki:load-balancer Role:kontiki:load-balancer group=system:nodes
 ";
 /// The roles that exist only with gang scheduling.
 const GANG_SCHEDULING_ROLES: &str = "\

@@ -14,7 +14,7 @@ const POD_NETWORK_ANNOTATION: &str = "kontiki.io/pod-network";
 const FIELDS: &[&str] =
     &["metadata.annotations", "spec.podCIDRs", "status.addresses", "status.conditions"];
 
-/// A node's name, announcement, pod CIDRs, addresses and readiness.
+/// A node's name, announcements, pod CIDRs, addresses and readiness.
 #[derive(Debug)]
 pub struct RoutingNode {
     /// The view as a Node, with the resource version of the whole object.
@@ -35,8 +35,10 @@ impl RoutingNode {
             "spec": { "podCIDRs": pod_cidrs },
             "status": { "addresses": addresses },
         });
-        if let Some(announcement) = node["metadata"]["annotations"].get(POD_NETWORK_ANNOTATION) {
-            view["metadata"]["annotations"] = json!({ POD_NETWORK_ANNOTATION: announcement });
+        for name in [POD_NETWORK_ANNOTATION, kontiki_routes::pool::ANNOUNCER_ANNOTATION] {
+            if let Some(announcement) = node["metadata"]["annotations"].get(name) {
+                view["metadata"]["annotations"][name] = announcement.clone();
+            }
         }
         if items(&node, "/status/conditions")
             .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")

@@ -25,6 +25,7 @@
 //! and certificates of another match that name only if a holding [admits](Holding::admits) them.
 
 mod ownership;
+pub mod pool;
 mod ports;
 
 use std::{cmp::Reverse, collections::BTreeSet};
