@@ -1,5 +1,5 @@
 //! Compiles GatewayClasses and Gateways, and decides which routes attach to a listener. All
-//! Gateways share the nodes' addresses. <https://gateway-api.sigs.k8s.io/reference/spec/#gateway>
+//! Gateways share the ingress' addresses. <https://gateway-api.sigs.k8s.io/reference/spec/#gateway>
 
 use std::{collections::BTreeSet, net::IpAddr};
 

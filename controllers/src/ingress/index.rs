@@ -24,7 +24,8 @@ use super::{
 };
 use crate::{
     endpoint_slice::Service,
-    model::{ConditionStatus, condition_type},
+    failover,
+    model::{Condition, ConditionStatus, condition_type},
     node_lifecycle::Node,
     run::Queue,
 };
@@ -54,6 +55,8 @@ pub struct Index {
     publishers: Mutex<HashMap<String, BTreeSet<Source>>>,
     /// The number of ready nodes, by port and address.
     ready_node_counts: Mutex<BTreeMap<(u16, String), usize>>,
+    /// The ingress' addresses from the load balancer's pool, which replace those of the nodes.
+    pool_addresses: Mutex<Vec<IpAddr>>,
     /// What has a listener's port instead of the proxy, by port and node.
     conflicts: Mutex<BTreeMap<(u16, String), String>>,
 }
@@ -67,6 +70,7 @@ impl Index {
             dependencies: Mutex::default(),
             publishers: Mutex::default(),
             ready_node_counts: Mutex::default(),
+            pool_addresses: Mutex::default(),
             conflicts: Mutex::default(),
         }
     }
@@ -212,7 +216,23 @@ impl Index {
     pub fn addresses(&self, port: u16) -> Vec<String> {
         let ready_node_counts = self.ready_node_counts.lock();
         let entries = ready_node_counts.range((port, String::new())..(port, char::MAX.to_string()));
-        entries.take(MAX_ADDRESSES).map(|((_, address), _)| address.clone()).collect()
+        let node_addresses: Vec<_> =
+            entries.take(MAX_ADDRESSES).map(|((_, address), _)| address.clone()).collect();
+        let pool_addresses = self.pool_addresses.lock();
+        if node_addresses.is_empty() || pool_addresses.is_empty() {
+            return node_addresses;
+        }
+        pool_addresses.iter().map(ToString::to_string).collect()
+    }
+
+    pub fn replace_pool_addresses(&self, addresses: Vec<IpAddr>) {
+        if std::mem::replace(&mut *self.pool_addresses.lock(), addresses.clone()) == addresses {
+            return;
+        }
+        let ports: BTreeSet<_> = self.ready_node_counts.lock().keys().map(|key| key.0).collect();
+        for port in ports {
+            self.enqueue_readers("port", "", &port.to_string());
+        }
     }
 
     /// Describes the first node on which the proxy does not get the port.
@@ -268,6 +288,9 @@ fn served_endpoints(node: &Node) -> Option<BTreeSet<(u16, String)>> {
     let ports = annotation(PORTS_ANNOTATION)?.split(',').filter_map(|port| port.parse().ok());
     node.condition(condition_type::READY)
         .filter(|ready| ready.status == ConditionStatus::True && !node.metadata.is_terminating())?;
+    if Condition::is_true(&node.status.conditions, failover::UNREACHABLE_CONDITION) {
+        return None;
+    }
     let address = annotation(ADDRESS_ANNOTATION)
         .or_else(|| node.address("ExternalIP"))
         .or_else(|| node.address("InternalIP"))?;

@@ -148,6 +148,8 @@ async fn run_controller(context: Arc<Context>, watches: Watches) {
         warnings: Mutex::default(),
         context,
     });
+    let pool = watches.watch_pool();
+    wait_for_sync(&pool, "ConfigMaps").await;
     wait_for_sync(&controller.caches.ingresses, "Ingresses").await;
     wait_for_sync(&controller.caches.classes, "IngressClasses").await;
     wait_for_sync(&controller.shards, "Secrets").await;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use kontiki_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, ResourceKey};
+use kontiki_api::resources::{CONFIG_MAPS, CUSTOM_RESOURCE_DEFINITIONS, ResourceKey};
 use kontiki_client::{
     Client,
     reflector::{Change, Reflector, ReflectorOptions},
@@ -17,6 +17,7 @@ use super::{
     objects::{Crd, GATEWAY_GROUP, Object},
     view::GatewayCaches,
 };
+use crate::load_balancer::PoolConfigMap;
 
 const GATEWAY_KINDS: [(&str, &str); 5] = [
     ("GatewayClass", "gatewayclasses"),
@@ -63,6 +64,22 @@ impl Watches {
             self.client.clone(),
             resource,
             ReflectorOptions::default(),
+            on_change,
+            self.cancel.clone(),
+        )
+    }
+
+    /// Keeps the index's addresses from the load balancer's pool current.
+    pub fn watch_pool(&self) -> Reflector<PoolConfigMap> {
+        let index = Arc::clone(&self.index);
+        let on_change = move |change: &Change<PoolConfigMap>| {
+            let record = change.new.as_ref().map(|map| map.record()).unwrap_or_default();
+            index.replace_pool_addresses(record.ingress_addresses().collect());
+        };
+        Reflector::start(
+            self.client.clone(),
+            CONFIG_MAPS,
+            PoolConfigMap::selector(),
             on_change,
             self.cancel.clone(),
         )

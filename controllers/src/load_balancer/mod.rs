@@ -1,15 +1,19 @@
-//! The plan of the built-in load balancer, which gives LoadBalancer Services the addresses of the
-//! ready nodes. Pure. The store's leader applies it, in `deploy/cluster`.
+//! The plans of the built-in load balancer. [`allocate`] gives LoadBalancer Services addresses of
+//! the pool. Without a pool, [`Planner`] gives them the control plane's VIP and the addresses of
+//! the ready nodes. Pure. The store's leader applies the plans, in `deploy/cluster`.
 //!
 //! A Service's status, which its users cannot write, records the ports that it was given. It keeps
 //! them whatever else it is edited to request, and the nodes serve no others.
 
+mod allocator;
 mod objects;
+mod pool_status;
 #[cfg(test)]
 mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
@@ -17,9 +21,14 @@ use std::{
 use jiff::Timestamp;
 use kontiki_client::reflector::ObjectKey;
 use kontiki_routes::LOAD_BALANCER_CONDITION;
+pub use kontiki_routes::pool;
 use serde_json::{Value, json};
 
-pub use self::objects::{Ingress, Node, Port, PortStatus, Service, Shard};
+pub use self::{
+    allocator::{PoolObserved, PoolPlan, Warning, allocate},
+    objects::{Ingress, Node, PoolConfigMap, Port, PortStatus, Service, Shard},
+    pool_status::PoolOutcome,
+};
 use crate::model::{ConditionStatus, truncate_to_seconds};
 
 /// The reason of the condition and of the event of a Service that does not get a port.
@@ -40,6 +49,17 @@ pub struct Observed<'a> {
     pub shards: &'a [Arc<Shard>],
     /// The protocols and ports that the nodes themselves use.
     pub reserved: &'a [(&'a str, u16)],
+    pub vip: Option<Vip<'a>>,
+    /// The Services that the pool manages instead.
+    pub pooled: &'a BTreeSet<ObjectKey>,
+}
+
+/// The control plane's VIP.
+#[derive(Clone, Copy)]
+pub struct Vip<'a> {
+    pub address: IpAddr,
+    /// The name of the server that holds it.
+    pub holder: &'a str,
 }
 
 /// The status that a Service should have.
@@ -136,6 +156,7 @@ impl Planner {
     ) -> Vec<(Arc<Service>, Outcome)> {
         let mut services: Vec<_> =
             observed.services.iter().filter(|service| service.is_handled()).collect();
+        services.retain(|service| !observed.pooled.contains(&service.metadata.key()));
         services.sort_by_cached_key(|service| {
             (service.metadata.creation_timestamp, service.metadata.key())
         });
@@ -176,6 +197,10 @@ struct PortAllocator<'a> {
     /// The namespaces of the routes on each port of the ingress proxy.
     ingress: BTreeMap<Port, BTreeSet<&'a str>>,
     grants: BTreeMap<Port, Grant>,
+    /// The VIP and its holder, if that server is a node that serves LoadBalancer Services.
+    vip: Option<(IpAddr, &'a Node)>,
+    /// The Services that have the VIP in their `externalIPs`.
+    vip_users: Vec<&'a Service>,
 }
 
 /// Describes the first node's conflict, if there are nodes and all of them have one.
@@ -203,7 +228,15 @@ impl<'a> PortAllocator<'a> {
             .services
             .iter()
             .flat_map(|service| service.node_ports().map(|port| (port, &**service)));
+        let vip = observed.vip.and_then(|vip| {
+            let holder = observed.nodes.iter().find(|node| node.name == vip.holder)?;
+            (!holder.is_excluded).then_some((vip.address, &**holder))
+        });
+        let uses_vip =
+            |service: &&Service| vip.is_some_and(|(address, _)| service.has_external_ip(address));
         Self {
+            vip,
+            vip_users: observed.services.iter().map(Arc::as_ref).filter(uses_vip).collect(),
             reserved: observed.reserved,
             nodes: observed
                 .nodes
@@ -280,6 +313,22 @@ impl<'a> PortAllocator<'a> {
         conflict_on_all_nodes(self.ready_nodes(), namespace, port)
     }
 
+    /// The VIP, if its holder can serve the Service's ports there. The VIP follows the store's
+    /// leader and not the endpoints, so it cannot serve `externalTrafficPolicy: Local`.
+    fn vip_for(&self, service: &Service, ports: &[Port]) -> Option<IpAddr> {
+        let (address, holder) = self.vip?;
+        let namespace = &service.metadata.namespace;
+        let is_listed = service.status_addresses().any(|listed| listed == address);
+        let is_used_by_other_namespace = self.vip_users.iter().any(|other| {
+            other.metadata.namespace != *namespace
+                && other.ports().any(|port| ports.contains(&port))
+        });
+        let is_available = ports.iter().all(|port| holder.port_conflict(namespace, port).is_none())
+            && (is_listed || !is_used_by_other_namespace);
+        (is_available && service.supports_ip_family(address) && !service.has_local_traffic_policy())
+            .then_some(address)
+    }
+
     /// A Service that has no port yet gets all of its ports or none.
     fn assign(&mut self, service: &Service) -> Outcome {
         let key = service.metadata.key();
@@ -311,7 +360,10 @@ impl<'a> PortAllocator<'a> {
         let addresses = nodes
             .flat_map(|node| &node.addresses)
             .filter(|address| service.supports_ip_family(**address));
-        let mut ingress: Vec<_> = addresses
+        let vip = self.vip_for(service, &granted);
+        let mut ingress: Vec<_> = vip
+            .iter()
+            .chain(addresses)
             .map(|address| Ingress { ip: address.to_string(), ports: Vec::new() })
             .collect();
         if ingress.is_empty() && is_served {

@@ -1,9 +1,17 @@
 //! Projections of the objects that the load balancer's plan reads.
 
-use std::{collections::BTreeSet, fmt, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    net::IpAddr,
+};
 
 use kontiki_api::records;
-use kontiki_routes::{CONFLICTS_ANNOTATION, LOAD_BALANCER_CONDITION, PortConflict, RECORD_KIND};
+use kontiki_client::reflector::ReflectorOptions;
+use kontiki_routes::{
+    CONFLICTS_ANNOTATION, LOAD_BALANCER_CONDITION, PortConflict, RECORD_KIND,
+    pool::{self, Announcer, EXCLUDE_LABEL, Record, Report},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -21,7 +29,13 @@ open_enum! {
     NodeAddressType { ExternalIP, InternalIP }
 }
 
-const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+open_enum! {
+    IpFamilyPolicy { SingleStack, PreferDualStack, RequireDualStack }
+}
+
+open_enum! {
+    TrafficPolicy { Cluster, Local }
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
@@ -56,7 +70,13 @@ pub struct Service {
 pub(super) struct ServiceSpec {
     r#type: ServiceType,
     load_balancer_class: Option<String>,
+    #[serde(rename = "loadBalancerIP")]
+    load_balancer_ip: String,
+    #[serde(rename = "externalIPs")]
+    external_ips: Vec<String>,
+    external_traffic_policy: TrafficPolicy,
     ip_families: Vec<IpFamily>,
+    ip_family_policy: IpFamilyPolicy,
     ports: Vec<ServicePort>,
     health_check_node_port: u16,
 }
@@ -117,6 +137,42 @@ impl Service {
         self.status.conditions.iter().find(|condition| condition.r#type == LOAD_BALANCER_CONDITION)
     }
 
+    pub(super) fn pool_condition(&self) -> Option<&Condition> {
+        self.status.conditions.iter().find(|condition| condition.r#type == pool::CONDITION)
+    }
+
+    /// Whether the Service has, or waits for, an address of the pool.
+    #[must_use]
+    pub fn is_in_pool(&self) -> bool {
+        self.pool_condition().is_some()
+    }
+
+    /// The `loadBalancerIP`, which the API does not validate.
+    pub(super) fn requested_address(&self) -> Option<&str> {
+        Some(self.spec.load_balancer_ip.as_str()).filter(|text| !text.is_empty())
+    }
+
+    pub(super) fn status_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.ingress().iter().filter_map(|entry| entry.ip.parse().ok())
+    }
+
+    pub(super) fn has_external_ip(&self, address: IpAddr) -> bool {
+        self.spec.external_ips.iter().any(|text| text.parse() == Ok(address))
+    }
+
+    pub(super) fn has_local_traffic_policy(&self) -> bool {
+        self.spec.external_traffic_policy == TrafficPolicy::Local
+    }
+
+    /// Whether each of the `ipFamilies` is IPv6.
+    pub(super) fn families(&self) -> Vec<bool> {
+        self.spec.ip_families.iter().map(|family| *family == IpFamily::IPv6).collect()
+    }
+
+    pub(super) fn requires_dual_stack(&self) -> bool {
+        self.spec.ip_family_policy == IpFamilyPolicy::RequireDualStack
+    }
+
     pub(super) fn ingress(&self) -> &[Ingress] {
         self.status.load_balancer.ingress.as_deref().unwrap_or_default()
     }
@@ -154,7 +210,10 @@ pub struct Node {
     /// At most one address per IP family, because a node can report any number. An `ExternalIP`
     /// precedes an `InternalIP`.
     pub(super) addresses: Vec<IpAddr>,
+    pub(super) all_addresses: Vec<IpAddr>,
     conflicts: Vec<PortConflict>,
+    pub(super) announcer: Announcer,
+    pub(super) report: Report,
 }
 
 #[derive(Default, Deserialize)]
@@ -201,6 +260,11 @@ impl From<NodeFields> for Node {
                 .collect(),
             conflicts: serde_json::from_str(metadata.annotation(CONFLICTS_ANNOTATION))
                 .unwrap_or_default(),
+            all_addresses: candidates().collect(),
+            announcer: serde_json::from_str(metadata.annotation(pool::ANNOUNCER_ANNOTATION))
+                .unwrap_or_default(),
+            report: serde_json::from_str(metadata.annotation(pool::REPORT_ANNOTATION))
+                .unwrap_or_default(),
             name: metadata.name,
         }
     }
@@ -221,6 +285,40 @@ impl Node {
     }
 }
 
+/// The ConfigMap [`pool::CONFIG_MAP`].
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct PoolConfigMap {
+    pub metadata: Meta,
+    data: BTreeMap<String, String>,
+}
+
+impl PoolConfigMap {
+    /// Selects this ConfigMap.
+    #[must_use]
+    pub fn selector() -> ReflectorOptions {
+        let (namespace, name) = pool::CONFIG_MAP;
+        ReflectorOptions {
+            namespace: namespace.to_owned(),
+            field_selector: format!("metadata.name={name}"),
+            ..ReflectorOptions::default()
+        }
+    }
+
+    /// The setting, as an administrator or a server's flag has written it.
+    #[must_use]
+    pub fn pool(&self) -> &str {
+        self.data.get(pool::POOL_KEY).map_or("", String::as_str)
+    }
+
+    /// Empty if the record is missing or damaged.
+    #[must_use]
+    pub fn record(&self) -> Record {
+        let text = self.data.get(pool::RECORD_KEY);
+        text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+}
+
 /// The ports of a shard of the ingress routing table, decoded from its Secret.
 #[derive(Deserialize)]
 #[serde(from = "Value")]
@@ -232,6 +330,11 @@ pub struct Shard {
 impl Shard {
     /// Selects the table's Secrets.
     pub const FIELD_SELECTOR: &str = kontiki_routes::FIELD_SELECTOR;
+
+    #[must_use]
+    pub fn has_ports(&self) -> bool {
+        !self.ports.is_empty()
+    }
 }
 
 impl From<Value> for Shard {

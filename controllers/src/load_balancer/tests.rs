@@ -11,6 +11,7 @@ struct Cluster {
     services: BTreeMap<&'static str, Value>,
     nodes: Vec<Value>,
     shards: Vec<Value>,
+    vip: Option<Vip<'static>>,
     planner: Planner,
     now: Timestamp,
 }
@@ -70,6 +71,8 @@ impl Cluster {
             nodes: &decoded(&self.nodes),
             shards: &decoded(&self.shards),
             reserved: &[("TCP", 6443)],
+            vip: self.vip,
+            pooled: &BTreeSet::new(),
         };
         let mut changes = Vec::new();
         for (service, outcome) in self.planner.plan(&observed, self.now) {
@@ -188,4 +191,33 @@ fn nodes_on_which_a_program_has_the_port_are_left_out() {
         "a/none (port 81/TCP is used by a program on the node 192.0.2.1)",
     ];
     assert_eq!(cluster.sync(), expected);
+}
+
+#[test]
+fn vip_is_listed_first_unless_its_holder_cannot_serve_the_ports() {
+    let mut cluster = Cluster::new();
+    cluster.nodes = vec![node("192.0.2.1", "True", &[]), node("192.0.2.2", "True", &[82])];
+    cluster.vip = Some(Vip { address: "192.0.2.200".parse().unwrap(), holder: "192.0.2.2" });
+    let use_vip = |service: &mut Value| {
+        service["spec"]["type"] = "ClusterIP".into();
+        service["spec"]["externalIPs"] = json!(["192.0.2.200"]);
+    };
+    use_vip(cluster.put("b/external", &[83]));
+    cluster.put("a/web", &[80]);
+    cluster.put("a/local", &[81])["spec"]["externalTrafficPolicy"] = "Local".into();
+    cluster.put("a/blocked", &[82]);
+    cluster.put("a/late", &[83]);
+    cluster.put("a/api", &[6443]);
+    assert_eq!(
+        cluster.sync(),
+        [
+            "a/web 192.0.2.200 192.0.2.1 192.0.2.2 80",
+            "a/local 192.0.2.1 192.0.2.2 81",
+            "a/blocked 192.0.2.1 82 (port 82/TCP is used by a program on the node 192.0.2.2)",
+            "a/late 192.0.2.1 192.0.2.2 83",
+            "a/api (port 6443/TCP is used by the nodes themselves)",
+        ]
+    );
+    use_vip(cluster.put("b/external", &[80, 83]));
+    assert_eq!(cluster.sync(), [""; 0], "a later external IP displaced the Service");
 }

@@ -203,3 +203,21 @@ impl Table {
 fn stored(plan: &Plan) -> PublishedShard {
     records::encode(RECORD_KIND, "", &plan.shard).unwrap().into()
 }
+
+#[test]
+fn addresses_omit_unreachable_nodes_and_yield_to_those_of_the_pool() {
+    let index = Index::new(run::queue("ingress_test"));
+    let ready: Node = serde_json::from_value(node()).unwrap();
+    let mut unreachable = node();
+    let conditions = unreachable["status"]["conditions"].as_array_mut().unwrap();
+    conditions.push(json!({"type": "Unreachable", "status": "True"}));
+    let unreachable: Node = serde_json::from_value(unreachable).unwrap();
+    index.replace_node(None, Some(&ready));
+    assert_eq!(index.addresses(80), ["192.0.2.1"]);
+    index.replace_node(Some(&ready), Some(&unreachable));
+    assert!(index.addresses(80).is_empty());
+    index.replace_node(Some(&unreachable), Some(&ready));
+    index.replace_pool_addresses(vec!["192.0.2.200".parse().unwrap()]);
+    assert_eq!(index.addresses(80), ["192.0.2.200"]);
+    assert!(index.addresses(81).is_empty());
+}

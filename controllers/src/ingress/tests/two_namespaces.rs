@@ -296,6 +296,8 @@ impl Simulation {
     /// Runs the load balancer. Returns whether it has changed a Service or waits for a release.
     fn assign_ports(&mut self) -> bool {
         let observed = Observed {
+            vip: None,
+            pooled: &std::collections::BTreeSet::new(),
             services: &decoded(
                 self.cluster.objects.values().filter(|object| object["kind"] == "Service").cloned(),
             ),
