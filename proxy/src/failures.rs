@@ -32,6 +32,8 @@ pub enum Component {
     PortLedger,
     /// The kernel's list of listening sockets.
     ListeningSockets,
+    /// The addresses of the load balancer's pool.
+    Announcer,
 }
 
 /// The error of each component whose last attempt failed. Clones share the state.

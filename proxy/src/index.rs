@@ -24,12 +24,14 @@ pub struct Index {
     addresses: BTreeSet<(IpAddr, Key)>,
     namespaces: HashMap<String, usize>,
     is_complete: bool,
+    revision: u64,
     unreachable: Arc<UnreachableNodes>,
 }
 
 impl Index {
     /// Inserts or updates a Service, or removes it if `service` is `None`.
     pub fn set_service(&mut self, key: &Key, service: Option<Arc<Service>>) {
+        self.revision += 1;
         let before = match service {
             Some(service) => {
                 service
@@ -64,6 +66,7 @@ impl Index {
         let service_key = |slice: &EndpointSlice| {
             (slice.metadata.namespace.clone(), slice.service_name().to_owned())
         };
+        self.revision += 1;
         let mut affected = BTreeSet::new();
         if let Some(before) = before {
             let key = service_key(before);
@@ -133,6 +136,12 @@ impl Index {
     #[must_use]
     pub fn unreachable(&self) -> &Arc<UnreachableNodes> {
         &self.unreachable
+    }
+
+    /// Increases with every change of a Service or an EndpointSlice.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
     }
 
     /// Marks the initial sync of Services and EndpointSlices as complete.

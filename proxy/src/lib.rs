@@ -7,6 +7,7 @@
 //! touches only the elements that changed, in one transaction.
 
 mod affinity;
+pub mod announcer;
 pub mod base;
 mod connections;
 pub mod conntrack;
@@ -125,6 +126,12 @@ async fn run_components(options: Options, cancel: CancellationToken) {
         }
     };
     let ingress = ingress::Ingress::start(&options, proxier.caches(), &cancel);
+    let announcer_sources = announcer::Sources {
+        caches: proxier.caches(),
+        served_ports: ingress.served_ports(),
+        guard: proxier.pool_guard(),
+    };
+    announcer::start(&options, announcer_sources, &cancel);
     let sources = ports::Sources {
         proxier: &proxier,
         node: proxier.caches().node,

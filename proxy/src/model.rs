@@ -26,6 +26,12 @@ pub struct Annotations {
     /// [`kontiki_routes::CONFLICTS_ANNOTATION`] of a Node.
     #[serde(rename = "kontiki.io/port-conflicts")]
     pub port_conflicts: String,
+    /// [`kontiki_routes::pool::ANNOUNCER_ANNOTATION`] of a Node.
+    #[serde(rename = "kontiki.io/load-balancer-links")]
+    pub load_balancer_links: String,
+    /// [`kontiki_routes::pool::REPORT_ANNOTATION`] of a Node.
+    #[serde(rename = "kontiki.io/load-balancer-addresses")]
+    pub load_balancer_addresses: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -22,7 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use self::table::Table;
 use crate::{
-    Options, base, conntrack,
+    Options,
+    announcer::guard::{self, Guard, SharedGuard},
+    base, conntrack,
     detector::UnreachableNodes,
     endpoints::{self, Family},
     failures::{Component, Failures},
@@ -53,6 +55,7 @@ struct PendingChanges {
     ingress: Arc<ingress::Changes>,
     ports: Arc<ports::Ports>,
     resets: Arc<resets::Changes>,
+    pool_guard: Arc<SharedGuard>,
     status: Arc<Status>,
 }
 
@@ -210,6 +213,10 @@ impl Proxier {
         Arc::clone(&self.pending.resets)
     }
 
+    pub(crate) fn pool_guard(&self) -> Arc<SharedGuard> {
+        Arc::clone(&self.pending.pool_guard)
+    }
+
     pub(crate) async fn services_synced(&self) {
         self.services.synced().await;
     }
@@ -248,6 +255,8 @@ impl Proxier {
             unreachable: Arc::clone(self.index.read().unreachable()),
             reserved,
             ports: self.pending.ports.current(),
+            vip: self.reserved.vip(&self.node_addresses),
+            pool: Arc::clone(&self.pending.pool_guard.desired.borrow()),
             node: Arc::new(node),
             node_addresses,
             pod_cidr,
@@ -259,9 +268,14 @@ impl Proxier {
     /// Syncs the rules until `cancel` fires.
     pub async fn run(&self, cancel: &CancellationToken) {
         let mut addresses = self.all_node_addresses.clone();
-        let wake_on_new_nodes = async {
-            while addresses.changed().await.is_ok() {
-                self.pending.notify.notify_one();
+        let mut pool_guard = self.pending.pool_guard.desired.subscribe();
+        let wake_on_new_addresses = async {
+            loop {
+                tokio::select! {
+                    Ok(()) = addresses.changed() => self.pending.notify.notify_one(),
+                    Ok(()) = pool_guard.changed() => self.pending.notify.notify_one(),
+                    else => break,
+                }
             }
         };
         let mut unreachable = self.unreachable.clone();
@@ -274,7 +288,7 @@ impl Proxier {
             }
         };
         tokio::select! {
-            _ = futures::future::join3(apply_verdicts, self.sync_loop(nft::CHECK_INTERVAL), wake_on_new_nodes) => {}
+            _ = futures::future::join3(apply_verdicts, self.sync_loop(nft::CHECK_INTERVAL), wake_on_new_addresses) => {}
             () = cancel.cancelled() => {}
         }
     }
@@ -299,12 +313,17 @@ impl Proxier {
         let mut checks: BTreeMap<Key, ServiceHealth> = BTreeMap::new();
         let mut check_triggers = nft::CheckTriggers::new(check_interval);
         let mut reserved = ReservedPorts::default();
+        let mut pool_guard = Arc::<Guard>::default();
         loop {
             let mut keys = std::mem::take(&mut *self.pending.dirty.lock());
             let context = self.node_context();
             if reserved != context.reserved {
                 reserved.clone_from(&context.reserved);
                 keys.extend(self.services_with_reserved_ports());
+            }
+            if pool_guard != context.pool {
+                pool_guard = Arc::clone(&context.pool);
+                keys.extend(self.services_with_external_ips().into_iter().chain([Guard::key()]));
             }
             if !self.proxies_services {
                 keys.clear();
@@ -344,6 +363,7 @@ impl Proxier {
                 continue;
             }
             has_failed_before = false;
+            *self.pending.pool_guard.applied.lock() = Arc::clone(&pool_guard);
             let expected_tables = tables
                 .iter()
                 .filter(|table| table.is_applied)
@@ -385,8 +405,19 @@ impl Proxier {
             .collect()
     }
 
+    fn services_with_external_ips(&self) -> Vec<Key> {
+        let index = self.index.read();
+        let has_external_ips = |key: &&Key| {
+            index.service(key).is_some_and(|service| !service.spec.external_ips.is_empty())
+        };
+        index.keys().filter(has_external_ips).cloned().collect()
+    }
+
     /// Returns a Service's desired fragment, which is empty if the Service does not exist.
     fn fragment(&self, key: &Key, context: &NodeContext, family: Family) -> Fragment {
+        if *key == Guard::key() {
+            return context.pool.fragment(family);
+        }
         let index = self.index.read();
         let service = index.service(key);
         service
@@ -400,7 +431,9 @@ impl Proxier {
         let sink = self.dns_address.or_else(|| self.node_addresses.first().copied());
         let reject_chains =
             range.zip(sink).map(|(range, sink)| base::reject_unassigned(range, sink));
-        base::base_rules(family, pod_cidr, self.routes_pods) + &reject_chains.unwrap_or_default()
+        base::base_rules(family, pod_cidr, self.routes_pods)
+            + &guard::base_rules(family)
+            + &reject_chains.unwrap_or_default()
     }
 
     /// Syncs one family's table. Returns whether the kernel accepted the update.

@@ -17,6 +17,13 @@ pub struct ReservedPorts {
 }
 
 impl ReservedPorts {
+    /// The control plane's VIP. Call it on the agent's own settings, in which `servers` has only
+    /// the VIP and the `node_addresses`.
+    #[must_use]
+    pub fn vip(&self, node_addresses: &[IpAddr]) -> Option<IpAddr> {
+        self.servers.iter().copied().find(|address| !node_addresses.contains(address))
+    }
+
     /// Whether the port is reserved at `address`. Pass `None` as the address for a node port.
     #[must_use]
     pub fn includes(&self, address: Option<IpAddr>, protocol: &str, port: u16) -> bool {

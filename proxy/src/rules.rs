@@ -11,6 +11,7 @@ use kontiki_api::cidr::Cidr;
 
 use crate::{
     affinity,
+    announcer::guard::Guard,
     base::{
         ENDPOINT_INDEX_FIELD, ENDPOINT_MAPS, LOCAL_ENDPOINT_MAPS, LOCAL_NODE_PORT_ENDPOINT_MAPS,
         NODE_PORT_ENDPOINT_MAPS, PROTOCOLS, address_type, family_keyword, masquerade_mark_rule,
@@ -44,6 +45,10 @@ pub struct NodeContext {
     pub reserved: ReservedPorts,
     /// The owners of the ports on the node's addresses.
     pub ports: ports::CurrentLedger,
+    /// The control plane's VIP, which can move to this node at any time.
+    pub vip: Option<IpAddr>,
+    /// The allocated addresses of the load balancer's pool.
+    pub pool: Arc<Guard>,
     /// The nodes whose endpoints get no new connections.
     pub unreachable: Arc<UnreachableNodes>,
 }
@@ -57,12 +62,16 @@ impl NodeContext {
     }
 
     fn serves_external_ip(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
+        if self.pool.addresses.contains(&address) {
+            return false;
+        }
         self.ports.as_ref().is_some_and(|ledger| ledger.remote_addresses.contains(&address))
             || self.is_owner(service, &port.protocol, port.port, Scope::Address(address))
     }
 
     fn serves_load_balancer(&self, service: &Service, port: &ServicePort, address: IpAddr) -> bool {
         let is_node_address = self.node_addresses.contains(&address)
+            || (self.vip == Some(address) && service.has_node_addresses_condition())
             || self.node.external_addresses().any(|external| external == address);
         service.is_granted(port)
             && (!is_node_address

@@ -1,6 +1,7 @@
 //! A seeded simulation of detectors on a network with loss, latency, pauses and one-way partitions.
 //! Its clock is virtual.
 
+mod addresses;
 mod resets;
 mod sequences;
 

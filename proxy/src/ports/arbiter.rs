@@ -20,7 +20,12 @@ use super::{
     sockets,
 };
 use crate::{
-    Options, failures::Component, index::Key, ingress::ShardRecord, model::Node, proxier::Proxier,
+    Options,
+    failures::Component,
+    index::Key,
+    ingress::ShardRecord,
+    model::{Node, Service},
+    proxier::Proxier,
 };
 
 /// How long a decision waits for a cache. After that, the ledger stands in for the cache.
@@ -108,14 +113,15 @@ impl Arbiter<'_> {
     /// Returns whether a claim has changed.
     fn update_services(&mut self, changed: BTreeSet<Key>) -> bool {
         let node_addresses = self.node_addresses();
+        let vip = self.options.reserved.vip(&self.options.node_addresses);
+        let service_claims = |service: Arc<Service>| {
+            let mut claims = claims::service_claims(&service, &node_addresses);
+            claims.extend(vip.into_iter().flat_map(|vip| claims::vip_claims(&service, vip)));
+            claims
+        };
         let mut has_changed = false;
         for key in changed {
-            let claims = self
-                .sources
-                .proxier
-                .service(&key)
-                .map(|service| claims::service_claims(&service, &node_addresses))
-                .unwrap_or_default();
+            let claims = self.sources.proxier.service(&key).map(service_claims).unwrap_or_default();
             has_changed |= self.services.remove(&key).unwrap_or_default() != claims;
             self.services.extend((!claims.is_empty()).then_some((key, claims)));
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::{ObjectMeta, Service, null_as_empty_list};
+use crate::model::{ObjectMeta, Service, ServicePort, null_as_empty_list};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Port {
@@ -63,6 +63,8 @@ pub enum ClaimKind {
     /// A socket of a program of the machine.
     Program,
     LoadBalancer,
+    /// A LoadBalancer port at the control plane's VIP. A conflict costs the Service only the VIP.
+    Vip,
     Ingress,
     NodePort,
     ExternalIp,
@@ -182,6 +184,21 @@ pub fn service_claims(service: &Service, node_addresses: &[IpAddr]) -> Vec<Claim
         );
     }
     claims
+}
+
+/// The claims of a LoadBalancer Service whose status lists the control plane's VIP.
+#[must_use]
+pub fn vip_claims(service: &Service, vip: IpAddr) -> Vec<Claim> {
+    let is_listed =
+        service.status.load_balancer.ingress.iter().any(|entry| entry.ip.parse() == Ok(vip));
+    if !is_listed || !service.has_node_addresses_condition() {
+        return Vec::new();
+    }
+    let claim = |spec: &ServicePort| {
+        let port = Port::new(&spec.protocol, spec.port);
+        Claim::for_object(&service.metadata, ClaimKind::Vip, port, Scope::Address(vip))
+    };
+    service.spec.ports.iter().filter(|spec| service.is_granted(spec)).map(claim).collect()
 }
 
 /// `shard_ports` has each port of each shard of the routing table, with the shard's namespace.

@@ -54,7 +54,7 @@ pub fn annotation(ledger: &Ledger) -> String {
 /// controllers the annotation's entries.
 fn event_object(Conflict { loser, holder }: &Conflict) -> Option<ObjectReference> {
     let kind = match loser.kind {
-        ClaimKind::NodePort | ClaimKind::ExternalIp => "Service",
+        ClaimKind::NodePort | ClaimKind::ExternalIp | ClaimKind::Vip => "Service",
         // The socket may be the pod's own.
         ClaimKind::HostNetwork if holder.kind != ClaimKind::Program => "Pod",
         _ => return None,

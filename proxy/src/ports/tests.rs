@@ -210,3 +210,25 @@ async fn pod_is_admitted_only_to_a_host_port_that_its_namespace_holds() {
     assert_eq!(admit(pod("b", true)).await, Ok(()));
     assert_eq!(admit(pod("c", false)).await, Err(AdmissionError::Undecided.to_string()));
 }
+
+#[test]
+fn load_balancer_does_not_take_the_vip_port_of_another_namespace() {
+    let vip = IpAddr::from([192, 0, 2, 200]);
+    let service = |namespace: &str, spec: Value, status: Value| {
+        let mut service = json!({"metadata": {"namespace": namespace}, "spec": spec});
+        service["spec"]["ports"] = json!([{"protocol": "TCP", "port": 80}]);
+        service["status"] = status;
+        Service::deserialize(service).unwrap()
+    };
+    let external = service("a", json!({"externalIPs": [vip]}), json!({}));
+    let external = claims::service_claims(&external, &[]);
+    let status = json!({
+        "loadBalancer": {"ingress": [{"ip": vip}]},
+        "conditions": [{"type": kontiki_routes::LOAD_BALANCER_CONDITION}],
+    });
+    let listed = claims::vip_claims(&service("b", json!({}), status), vip);
+    let ledger = in_order(&external, &listed);
+    assert!(ledger.permits(&external[0]) && !ledger.permits(&listed[0]));
+    assert_eq!(report::annotation(&ledger), "", "the Service would lose the node's address too");
+    assert!(!in_order(&listed, &external).permits(&external[0]));
+}

@@ -28,6 +28,8 @@ fn node_context() -> NodeContext {
         loopback_load_balancers: Cidr::parse("127.25.43.0/24"),
         reserved: ReservedPorts::default(),
         ports: None,
+        vip: None,
+        pool: Arc::default(),
     }
 }
 

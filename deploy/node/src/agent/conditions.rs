@@ -33,8 +33,10 @@ pub const RESETS: &str = "ConnectionResetsFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
-const CONDITION_TYPES: [&str; 13] = [
+pub const LOAD_BALANCER: &str = "LoadBalancerAddressUnavailable";
+const CONDITION_TYPES: [&str; 14] = [
     DATA_DISK_FAILED,
+    LOAD_BALANCER,
     INGRESS,
     APPARMOR,
     DETECTOR,
@@ -150,6 +152,7 @@ impl Reporter {
             Component::Detector => (DETECTOR, error),
             Component::Resets => (RESETS, error),
             Component::Ingress => (INGRESS, error),
+            Component::Announcer => (LOAD_BALANCER, error),
             Component::DnsServer => (DNS, error),
             Component::DnsConfiguration => (DNS_CONFIGURATION, error),
         });
