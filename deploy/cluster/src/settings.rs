@@ -5,10 +5,14 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result, bail, ensure};
 use kontiki_api::cidr::Cidr;
+use kontiki_controllers::load_balancer::pool::{AddressRange, Pool};
 use serde::{Deserialize, Serialize};
 
 /// Position of the cluster DNS in the Service CIDR.
 const DNS_OFFSET: u128 = 10;
+/// The unspecified, loopback, link-local, multicast and IPv4-mapped addresses.
+const SPECIAL_CIDRS: &str =
+    "0.0.0.0/8,127.0.0.0/8,169.254.0.0/16,224.0.0.0/3,::/64,fe80::/10,ff00::/8";
 
 /// Cluster-wide settings. The CIDRs, the domain and the port are immutable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +27,7 @@ pub struct Settings {
     pub api_port: u16,
     /// The control-plane VIP, which the store's leader holds in addition to its own address.
     pub vip: Option<Ipv4Addr>,
-    /// Whether LoadBalancer Services get the nodes' addresses.
+    /// Whether LoadBalancer Services get addresses from the built-in load balancer.
     pub load_balancer: bool,
     /// Whether the servers share one machine, each on its own loopback address, as in a cluster
     /// with simulated nodes.
@@ -90,6 +94,29 @@ impl Settings {
         Ok(())
     }
 
+    /// Fails if the load balancer's pool has addresses that a Service cannot have.
+    pub fn check_pool(&self, pool: &Pool) -> Result<()> {
+        for (name, list) in [
+            ("the pod CIDR", self.cluster_cidr.as_str()),
+            ("the Service CIDR", self.service_cidr.as_str()),
+            ("the reserved range", SPECIAL_CIDRS),
+        ] {
+            for cidr in cidrs(list) {
+                let range = AddressRange::from_cidr(cidr.network(), cidr.prefix_len());
+                ensure!(
+                    !range.is_some_and(|range| pool.overlaps(range)),
+                    "it overlaps {name} {cidr}"
+                );
+            }
+        }
+        ensure!(
+            cidrs(&self.service_cidr).any(Cidr::is_v6)
+                || !pool.ranges().iter().any(|range| range.is_ipv6()),
+            "it has an IPv6 range, but the cluster is not dual-stack"
+        );
+        Ok(())
+    }
+
     /// Fails if a flag differs from the cluster's setting.
     pub fn check(&self, requested: &RequestedSettings) -> Result<()> {
         fn check_flag<T: PartialEq + std::fmt::Display>(
@@ -141,6 +168,21 @@ pub(super) fn example() -> Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pool_with_addresses_that_no_service_can_have_is_refused() {
+        let check = |pool: &str| example().check_pool(&pool.parse().unwrap());
+        check("192.0.2.200-192.0.2.220").unwrap();
+        for (pool, cause) in [
+            ("10.0.0.0/8", "the pod CIDR 10.244.0.0/16"),
+            ("192.0.2.9,10.43.0.7", "the Service CIDR"),
+            ("127.0.0.9", "the reserved range"),
+            ("2001:db8::/120", "not dual-stack"),
+        ] {
+            let error = check(pool).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
 
     #[test]
     fn conflicting_flag_is_named_in_the_error() {

@@ -38,6 +38,9 @@ pub struct State {
     /// setting is updated only if the flag differs from this value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
+    /// The same for `--load-balancer-pool`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load_balancer_pool: Option<kontiki_controllers::load_balancer::pool::Pool>,
 }
 
 /// A server's membership phase.
@@ -66,6 +69,7 @@ impl State {
             rotation: String::new(),
             phase,
             pod_network: None,
+            load_balancer_pool: None,
         }
     }
 

@@ -289,7 +289,7 @@ pub struct ClusterFlags {
         env = "KONTIKI_CONTROL_PLANE_VIP"
     )]
     pub(super) control_plane_vip: Option<Vip>,
-    /// Do not give LoadBalancer Services the nodes' addresses. Joining servers inherit it
+    /// Do not give LoadBalancer Services any address. Joining servers inherit it
     #[arg(
         long,
         num_args = 0..=1,
@@ -297,6 +297,11 @@ pub struct ClusterFlags {
         env = "KONTIKI_DISABLE_LOAD_BALANCER"
     )]
     pub(super) disable_load_balancer: Option<bool>,
+    /// Unused addresses on the nodes' network, of which each LoadBalancer Service and the ingress
+    /// get one that survives a node: FIRST-LAST or a CIDR, comma-separated; `none` turns it off.
+    /// Changing it on one server changes the cluster's pool
+    #[arg(long, value_name = "RANGE", env = "KONTIKI_LOAD_BALANCER_POOL")]
+    pub(super) load_balancer_pool: Option<kontiki_controllers::load_balancer::pool::Pool>,
     /// How pod traffic travels between nodes: vxlan (the default of a new cluster), direct or
     /// wireguard. Changing it on one server switches the cluster
     #[arg(long, value_name = "MODE", env = "KONTIKI_POD_NETWORK")]

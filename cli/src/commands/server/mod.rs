@@ -170,6 +170,7 @@ fn cluster_options(
         },
         vip: cluster.control_plane_vip.map(|vip| vip.0),
         load_balancer: cluster.disable_load_balancer.map(|is_disabled| !is_disabled),
+        load_balancer_pool: cluster.load_balancer_pool.clone(),
         pod_network: cluster.pod_network,
         tls_sans: cluster.tls_san.clone(),
         certificate_lifetime: cluster.certificate_lifetime,

@@ -1,7 +1,11 @@
 //! Removes a stopped node's links, addresses, routes, nftables tables and iptables rules. The
 //! functions that select what to remove do no I/O.
 
-use std::{fmt, net::Ipv4Addr};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use anyhow::{Context, Result, bail};
 use kontiki_api::cidr::Cidr;
@@ -30,6 +34,8 @@ pub(super) struct NetworkResources {
     pub pod_cidrs: Vec<Cidr>,
     pub cluster_dns: Option<Ipv4Addr>,
     pub vip: Option<Ipv4Addr>,
+    /// The addresses of the load balancer's pool that the node held.
+    pub pool_addresses: BTreeSet<IpAddr>,
 }
 
 /// An element of `ip -json address`.
@@ -169,13 +175,19 @@ fn route_commands(routes: &[Route], pods: Cidr) -> Vec<Command> {
 }
 
 /// The commands that delete the node's links and addresses. A stopped node leaves the cluster DNS
-/// address behind, and a killed node may also leave the VIP.
+/// address and the pool's addresses behind, and a killed node may also leave the VIP.
 fn link_commands(links: &[Link], resources: &NetworkResources) -> Vec<Command> {
     let mut commands = Vec::new();
     for Link { ifname, addr_info } in links {
         if resources.links.contains(ifname) {
             commands.push(split_command(&format!("ip link delete {ifname}")));
             continue;
+        }
+        for Address { local, prefixlen, .. } in addr_info.iter().filter(|address| address.dynamic) {
+            if local.parse().is_ok_and(|local| resources.pool_addresses.contains(&local)) {
+                let line = format!("ip address delete {local}/{prefixlen} dev {ifname}");
+                commands.push(split_command(&line));
+            }
         }
         for address in addr_info.iter().filter(|address| address.prefixlen == 32) {
             let Ok(local) = address.local.parse::<Ipv4Addr>() else { continue };
@@ -259,6 +271,10 @@ mod tests {
                 "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32, "dynamic": true }],
             },
             { "ifname": "eth1", "addr_info": [{ "local": "192.0.2.10", "prefixlen": 32 }] },
+            {
+                "ifname": "eth2",
+                "addr_info": [{ "local": "2001:db8::200", "prefixlen": 128, "dynamic": true }],
+            },
             { "ifname": "veth0123" },
             { "ifname": "veth4567" },
         ]))
@@ -270,12 +286,14 @@ mod tests {
             pod_cidrs: Vec::new(),
             cluster_dns,
             vip,
+            pool_addresses: ["2001:db8::200".parse().unwrap()].into(),
         };
         assert_eq!(
             lines(&link_commands(&links, &resources)),
             [
                 "ip address delete 10.96.0.10/32 dev lo",
                 "ip address delete 192.0.2.10/32 dev eth0",
+                "ip address delete 2001:db8::200/128 dev eth2",
                 "ip link delete veth0123"
             ]
         );

@@ -182,6 +182,7 @@ async fn remove_node(
             .collect(),
         cluster_dns: settings.and_then(|settings| settings.cluster_dns().ok()),
         vip: settings.and_then(|settings| settings.vip),
+        pool_addresses: kontiki_proxy::announcer::held_addresses(&layout.run_dir),
     };
     kontiki_proxy::dns::release_sockets(&layout.run_dir).await;
     network::remove(&resources).await?;
@@ -189,6 +190,7 @@ async fn remove_node(
     let mut files = list(&layout.run_dir)?;
     files.retain(|file| file_name(file).starts_with("kontiki-shim"));
     files.extend(detection::FILES.map(|name| layout.run_dir.join(name)));
+    files.push(layout.run_dir.join(kontiki_proxy::announcer::STATE_FILE));
     files.push(layout.run_dir.join(control::SOCKET));
     // Delete the sandbox directory last: once it is gone, a repeated uninstall skips this function.
     files.extend([layout.run_dir.join("program"), sandboxes]);

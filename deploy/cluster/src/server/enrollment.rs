@@ -80,6 +80,7 @@ pub(super) fn finish_enrollment(
         );
         state.settings.check_address(vip.into()).context("--control-plane-vip")?;
     }
+    check_pool(&options, &state.settings, &state.addresses)?;
     let validity = Mutex::new(Validity::starting_at(Timestamp::now(), lifetime)?);
     let revocations = Mutex::new(crate::revocation::read_saved(&options.directory())?);
     let enrolled = EnrolledServer {
@@ -93,6 +94,21 @@ pub(super) fn finish_enrollment(
     enrolled.sign_certificates()?;
     enrolled.options.marker().save().context("record that this machine belongs to a cluster")?;
     Ok(enrolled)
+}
+
+/// Validates `--load-balancer-pool` against the cluster's settings and this server's addresses.
+fn check_pool(options: &Options, settings: &Settings, addresses: &[IpAddr]) -> Result<()> {
+    let pool = options.load_balancer_pool.as_ref();
+    let Some(pool) = pool.filter(|pool| !pool.is_empty()) else { return Ok(()) };
+    ensure!(
+        options.load_balancer.unwrap_or(settings.load_balancer),
+        "--load-balancer-pool needs the built-in load balancer; add --disable-load-balancer=false"
+    );
+    let mut reserved = addresses.iter().copied().chain(settings.vip.map(IpAddr::V4));
+    if let Some(address) = reserved.find(|address| pool.contains(*address)) {
+        bail!("--load-balancer-pool {pool} contains {address}, this server's address or the VIP");
+    }
+    settings.check_pool(pool).with_context(|| format!("--load-balancer-pool {pool}"))
 }
 
 async fn restart(options: &Options, mut state: State) -> Result<State> {
@@ -139,6 +155,7 @@ async fn create(options: &Options) -> Result<State> {
     let settings = &options.initial_settings;
     settings.cluster_dns()?;
     join_validation::check_addresses(&addresses, &[], &Settings { vip: None, ..settings.clone() })?;
+    check_pool(options, settings, &addresses)?;
     check_ports(options, addresses[0], settings)?;
     if let Some(vip) = settings.vip {
         ensure!(
@@ -170,6 +187,7 @@ async fn join(options: &Options, join: &JoinConfig) -> Result<State> {
     keys::import(&options.pki(), &token::open(&token.seal_key(), &sealed)?)?;
     let mut state = State::new(name, addresses, response.settings, Phase::Joining);
     state.pod_network = options.pod_network;
+    state.load_balancer_pool.clone_from(&options.load_balancer_pool);
     state.servers = info.servers;
     state.epoch = info.epoch;
     state.rotation = info.rotation.unwrap_or_default();

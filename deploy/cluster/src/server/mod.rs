@@ -83,6 +83,8 @@ pub struct Options {
     pub vip: Option<Option<Ipv4Addr>>,
     /// Replaces the stored or inherited [`Settings::load_balancer`].
     pub load_balancer: Option<bool>,
+    /// `--load-balancer-pool`.
+    pub load_balancer_pool: Option<kontiki_controllers::load_balancer::pool::Pool>,
     /// `--pod-network`.
     pub pod_network: Option<kontiki_kubelet::network::routes::Mode>,
     /// Additional names and addresses in the API's certificate.

@@ -1,36 +1,38 @@
-//! Gives LoadBalancer Services the addresses of the ready nodes. The service proxy on each node
-//! then serves their ports.
+//! Gives LoadBalancer Services addresses of the pool, or else the VIP and the addresses of the
+//! ready nodes. The service proxy on each node then serves their ports.
 //!
-//! [`Planner`] decides. A condition marks a Service as managed here, and reports a port conflict,
-//! as does an event.
+//! [`PoolSync`] and [`Planner`] decide. A condition marks a Service as managed here, and reports a
+//! port conflict, as does an event.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use anyhow::{Result, anyhow};
 use jiff::Timestamp;
 use kontiki_api::{
     records,
-    resources::{NODES, ResourceKey, SECRETS, SERVICES},
+    resources::{CONFIG_MAPS, NODES, ResourceKey, SECRETS, SERVICES},
 };
 use kontiki_client::{
-    Patch,
-    events::{EventType, ObjectReference, Recorder},
+    events::Recorder,
     reflector::{Reflector, ReflectorOptions},
 };
 use kontiki_controllers::load_balancer::{
-    Node, Observed, Outcome, PORT_IN_USE, Planner, Service, Shard,
+    Node, Observed, Outcome, PORT_IN_USE, Planner, PoolConfigMap, Service, Shard, Vip,
 };
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::{
+    load_balancer_pool::PoolSync,
+    service_status::{patch_status, warn},
+};
 use crate::server::ServerContext;
 
 const TASK: &str = "update a LoadBalancer Service";
 /// Interval of the periodic resync, which picks up a change of leader and retries failed updates.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
-/// The resync interval while a port is being released.
+/// The resync interval while a port or an address is being released.
 const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay that coalesces a burst of changes into one sync.
 const DEBOUNCE: Duration = Duration::from_millis(200);
@@ -65,7 +67,9 @@ pub async fn run(context: Arc<ServerContext>, cancel: CancellationToken) {
         watch::<Service>(&context, SERVICES, ReflectorOptions::default(), &changed, &cancel);
     let nodes = watch::<Node>(&context, NODES, ReflectorOptions::default(), &changed, &cancel);
     let shards = watch::<Shard>(&context, SECRETS, routing_table, &changed, &cancel);
-    tokio::join!(services.synced(), nodes.synced());
+    let pool_map =
+        watch::<PoolConfigMap>(&context, CONFIG_MAPS, PoolConfigMap::selector(), &changed, &cancel);
+    tokio::join!(services.synced(), nodes.synced(), pool_map.synced());
     while tokio::time::timeout(LIST_TIMEOUT, shards.synced()).await.is_err() {
         context.report_result(TASK, Err(anyhow!("the ingress routing table cannot be listed")));
     }
@@ -80,26 +84,44 @@ pub async fn run(context: Arc<ServerContext>, cancel: CancellationToken) {
     let reserved = kontiki_node::agent::ports::fixed_ports_with(
         tcp_ports.into_iter().chain(options.kubelet_port),
     );
+    let name = context.server.name();
+    let vip = context.server.settings().vip.filter(|_| options.kubelet_port.is_some());
+    let vip = vip.map(|address| Vip { address: IpAddr::V4(address), holder: &name });
     let mut planner = Planner::default();
+    let mut pool = PoolSync::new(&context, &recorder, pool_map);
     // A cancelled reflector ends the wait without a list.
     while !cancel.is_cancelled() {
         let mut result = Ok(());
         let all_services = services.list();
         if !context.is_leader() {
             planner = Planner::default();
-        } else if planner.has_grants() || all_services.iter().any(|service| service.is_handled()) {
-            let observed = Observed {
-                services: &all_services,
-                nodes: &nodes.list(),
-                shards: &shards.list(),
-                reserved: &reserved,
-            };
-            for (service, outcome) in planner.plan(&observed, Timestamp::now()) {
-                result = result.and(apply(&context, &recorder, &service, &outcome).await);
+            pool.reset();
+        } else if planner.has_grants()
+            || pool.is_needed(&all_services)
+            || all_services.iter().any(|service| service.is_handled())
+        {
+            let nodes = nodes.list();
+            let shards = shards.list();
+            // If the pool cannot be read, it is unknown which Services get the nodes' addresses.
+            if let Some(pooled) = pool.sync(&all_services, &nodes, &shards).await {
+                let observed = Observed {
+                    services: &all_services,
+                    nodes: &nodes,
+                    shards: &shards,
+                    reserved: &reserved,
+                    vip,
+                    pooled: &pooled,
+                };
+                for (service, outcome) in planner.plan(&observed, Timestamp::now()) {
+                    result = result.and(apply(&context, &recorder, &service, &outcome).await);
+                }
             }
+        } else {
+            pool.reset();
         }
         context.report_result(TASK, result);
-        let interval = if planner.is_releasing() { RELEASE_INTERVAL } else { RESYNC_INTERVAL };
+        let is_releasing = planner.is_releasing() || pool.is_releasing;
+        let interval = if is_releasing { RELEASE_INTERVAL } else { RESYNC_INTERVAL };
         drop(tokio::time::timeout(interval, changed.notified()).await);
         tokio::time::sleep(DEBOUNCE).await;
     }
@@ -111,37 +133,10 @@ async fn apply(
     service: &Service,
     outcome: &Outcome,
 ) -> Result<()> {
-    let meta = &service.metadata;
-    // A plan from a stale cache must not overwrite a newer record of the Service's ports.
-    let patch = json!({
-        "metadata": { "resourceVersion": meta.resource_version },
-        "status": outcome.status(Timestamp::now()),
-    });
-    match context
-        .client
-        .patch::<Value>(
-            SERVICES,
-            &meta.namespace,
-            &meta.name,
-            Some("status"),
-            Patch::Strategic(patch),
-        )
-        .await
+    if patch_status(context, service, outcome.status(Timestamp::now())).await?
+        && let Some(warning) = outcome.warning()
     {
-        Err(error) if error.is_not_found() || error.is_conflict() => return Ok(()),
-        Err(error) => return Err(anyhow::Error::from(error).context(meta.key().to_string())),
-        Ok(_) => {}
-    }
-    if let Some(warning) = outcome.warning() {
-        let object = ObjectReference {
-            api_version: SERVICES.api_version(),
-            kind: SERVICES.kind.to_owned(),
-            namespace: meta.namespace.clone(),
-            name: meta.name.clone(),
-            uid: meta.uid.clone(),
-            ..ObjectReference::default()
-        };
-        recorder.event(&object, EventType::Warning, PORT_IN_USE, warning);
+        warn(recorder, service, PORT_IN_USE, warning);
     }
     Ok(())
 }

@@ -84,6 +84,7 @@ pub async fn publish(context: Arc<ServerContext>, has_node: bool, on_created: fn
     loop {
         let sync = async {
             super::pod_network::sync(&context).await?;
+            super::load_balancer_pool::apply_flag(&context).await?;
             if context.server.state.get().phase == Phase::Creating {
                 on_created(&finish_cluster_setup(&context).await?);
             }

@@ -5,10 +5,12 @@ pub(super) mod backups;
 pub(super) mod firewall;
 mod learners;
 mod load_balancer;
+mod load_balancer_pool;
 pub mod maintenance;
 mod manifests;
 mod pod_network;
 pub(super) mod revocations;
+mod service_status;
 mod vip;
 
 use std::{sync::Arc, time::Duration};

@@ -14,6 +14,7 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use kontiki_apiserver::{handlers::health, service::Handle};
 use kontiki_node::sleep_with_jitter;
+use kontiki_proxy::announcer::{Mac, arp_announcement};
 use nix::{
     ifaddrs::getifaddrs,
     sys::socket::{AddressFamily, LinkAddr, MsgFlags, SockFlag, SockType, sendto, socket},
@@ -176,7 +177,8 @@ async fn add_vip(
     request.message_mut().attributes.push(AddressAttribute::CacheInfo(lifetime));
     request.execute().await.with_context(|| format!("add {vip}"))?;
     if announce {
-        let frame = gratuitous_arp(link.addr().context("the interface has no MAC address")?, vip);
+        let mac = Mac(link.addr().context("the interface has no MAC address")?);
+        let frame = arp_announcement(mac, mac, vip);
         let socket = socket(
             AddressFamily::Packet,
             SockType::Raw,
@@ -200,12 +202,4 @@ async fn remove_vip(
         32,
     );
     Ok(netlink.address().del(request.message_mut().clone()).execute().await?)
-}
-
-/// An Ethernet frame with an ARP announcement (RFC 5227, section 2.3).
-fn gratuitous_arp(mac: [u8; 6], address: Ipv4Addr) -> Vec<u8> {
-    // EtherType ARP, hardware type Ethernet, protocol type IPv4, address lengths 6 and 4, and
-    // opcode 1 (request).
-    const HEADER: [u8; 10] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4, 0, 1];
-    [&[0xff; 6][..], &mac, &HEADER, &mac, &address.octets(), &[0; 6], &address.octets()].concat()
 }

@@ -80,6 +80,12 @@ const CONDITIONS: [ProblemCondition; 13] = [
                  `kontiki get ingress -A` lists Ingresses",
     },
     ProblemCondition {
+        kind: conditions::LOAD_BALANCER,
+        description: "the node cannot hold a LoadBalancer address",
+        remedy: "fix the error, or take the address from the other machine or out of \
+                 --load-balancer-pool",
+    },
+    ProblemCondition {
         kind: conditions::REVOCATIONS,
         description: "cannot save the list of revoked certificates",
         remedy: "make its data directory writable",
