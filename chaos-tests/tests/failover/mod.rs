@@ -5,6 +5,7 @@ mod alone;
 mod disks;
 mod faulty_disk;
 mod ingress;
+mod load_balancer;
 mod owners;
 mod pods;
 mod resets;
@@ -46,6 +47,7 @@ pub fn cases() -> Vec<Case> {
     suites::from_modules(&[
         ("alone", alone::TESTS),
         ("ingress", ingress::TESTS),
+        ("load_balancer", load_balancer::TESTS),
         ("owners", owners::TESTS),
         ("pods", pods::TESTS),
         ("resets", resets::TESTS),

@@ -23,7 +23,7 @@ struct ProblemCondition {
     remedy: &'static str,
 }
 
-const CONDITIONS: [ProblemCondition; 13] = [
+const CONDITIONS: [ProblemCondition; 14] = [
     ProblemCondition {
         kind: conditions::APPARMOR,
         description: "pods that request AppArmor run unconfined",
