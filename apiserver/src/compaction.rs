@@ -11,6 +11,8 @@ use kontiki_proto::etcdserverpb as pb;
 use kontiki_store::{error::Error, kv::Kv};
 use tokio_util::sync::CancellationToken;
 
+use crate::lasting_failures;
+
 /// Key that counts the rounds and holds the last revision.
 const COMPACTION_KEY: &[u8] = b"compact_rev_key";
 
@@ -33,7 +35,9 @@ pub async fn run(kv: Arc<dyn Kv>, interval: Duration, cancel: CancellationToken)
             () = tokio::time::sleep(interval) => {}
             () = cancel.cancelled() => return,
         }
-        match compact(kv.as_ref(), last).await {
+        let compacted = compact(kv.as_ref(), last).await;
+        lasting_failures::COMPACTION.record("", &compacted);
+        match compacted {
             Ok(next) => last = next,
             // Retried in the next round.
             Err(error) => tracing::warn!(error = error.to_string(), "cannot compact the store"),

@@ -28,6 +28,7 @@ pub mod grpc;
 pub mod handlers;
 pub mod handover;
 pub mod kubelet;
+mod lasting_failures;
 pub mod limits;
 pub mod metrics;
 pub mod negotiate;

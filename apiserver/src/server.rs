@@ -19,6 +19,7 @@ use crate::{
     component::Component,
     grpc::Grpc,
     handover::PassedConnection,
+    lasting_failures,
     service::{DRAIN_TIMEOUT, Handle},
     tcp,
 };
@@ -113,6 +114,7 @@ async fn accept(
                 });
             }
             Err(error) => {
+                lasting_failures::CONNECTIONS.fail("", &error);
                 tracing::warn!(%error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }

@@ -9,6 +9,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::{BoxFuture, join_all};
 use kontiki_client::{Client, events::Recorder};
+use kontiki_host::lasting_failures::{Operation, Scope};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
@@ -165,8 +166,17 @@ impl Controller {
     }
 }
 
+/// A first list that does not complete. Its subject is the resource.
+pub(crate) const SYNC_CACHE: Operation = Operation::new(
+    Scope::Controllers,
+    "fill a cache",
+    "the controllers that read it wait until `kontiki get` can list it",
+);
+pub(crate) const SYNC_ERROR: &str = "the list has not succeeded";
+
 /// Starts the informers and runs the controllers until `cancel` is cancelled.
 pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: CancellationToken) {
+    let _failures = Scope::Controllers.clear_on_drop();
     let base = Arc::new(BaseContext::new(options, &cancel));
     // Register this handler first, so that a pod event satisfies its owner's expectation before the
     // owner is enqueued.
@@ -182,12 +192,17 @@ pub async fn lead(options: Options, controllers: Vec<Controller>, cancel: Cancel
         _ = join_all(syncs) => {}
         () = cancel.cancelled() => return,
     }
-    join_all(tasks).await;
+    let late_syncs = base.informers.all().into_iter().map(|informer| async move {
+        informer.synced().await;
+        SYNC_CACHE.resolve(informer.key().plural);
+    });
+    tokio::join!(join_all(tasks), cancel.run_until_cancelled(join_all(late_syncs)));
 }
 
 async fn wait_for_sync(informer: &dyn AnyInformer) {
     if tokio::time::timeout(INITIAL_SYNC_TIMEOUT, informer.synced()).await.is_err() {
         let resource = informer.key().plural;
+        SYNC_CACHE.fail(resource, SYNC_ERROR);
         tracing::warn!(
             resource,
             "informer cache has not synced; starting the controllers that do not read it"

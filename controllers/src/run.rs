@@ -9,6 +9,7 @@ use kontiki_client::{
     queue::WorkQueue,
     reflector::{ObjectKey, Reflector},
 };
+use kontiki_host::lasting_failures::{Operation, Scope};
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +29,14 @@ const RECONCILE_TIMEOUT: Duration = Duration::from_secs(60);
 const BATCHING_THRESHOLD: u32 = 100;
 const BATCH_PERIOD_PER_OBJECT: Duration = Duration::from_micros(200);
 const BATCH_PERIOD_MAX: Duration = Duration::from_secs(1);
+
+/// The expiry exceeds the work queue's longest backoff.
+const RECONCILE: Operation = Operation::new(
+    Scope::Controllers,
+    "reconcile an object",
+    "fix the cause, such as a webhook that fails, and the controller retries by itself",
+)
+.retried_within(Duration::from_mins(3));
 
 /// Keys to reconcile.
 pub type Queue = Arc<WorkQueue<ObjectKey>>;
@@ -126,8 +135,12 @@ where
                     reconcile(key.clone()),
                 ))
                 .catch_unwind();
+                let subject = || format!("{name} {key}");
                 match work.await {
                     Ok(Ok(Ok(requeue_after))) => {
+                        if queue.failures(&key) > 0 {
+                            RECONCILE.resolve(&subject());
+                        }
                         queue.forget(&key);
                         if let Some(delay) = requeue_after {
                             queue.add_after(key.clone(), delay);
@@ -136,6 +149,7 @@ where
                     Ok(Ok(Err(error))) => {
                         // Client errors are reported through the object's events and conditions.
                         if error.status().is_some_and(|status| status.code < 500) {
+                            RECONCILE.resolve(&subject());
                             tracing::debug!(
                                 controller = name,
                                 %key,
@@ -143,6 +157,7 @@ where
                                 "reconcile failed; retrying",
                             );
                         } else {
+                            RECONCILE.fail(&subject(), &error);
                             tracing::warn!(
                                 controller = name,
                                 %key,
@@ -153,10 +168,12 @@ where
                         queue.add_rate_limited(key.clone());
                     }
                     Ok(Err(_)) => {
+                        RECONCILE.fail(&subject(), "timed out");
                         tracing::warn!(controller = name, %key, "reconcile timed out; retrying");
                         queue.add_rate_limited(key.clone());
                     }
                     Err(_) => {
+                        RECONCILE.fail(&subject(), "the controller panicked");
                         tracing::error!(controller = name, %key, "reconcile panicked; retrying");
                         queue.add_rate_limited(key.clone());
                     }

@@ -22,6 +22,7 @@ pub mod health;
 pub mod images;
 mod kernel;
 mod key_locks;
+mod lasting_failures;
 pub mod log_rotation;
 pub mod metrics;
 pub mod mount_table;

@@ -24,6 +24,8 @@ use kontiki_proto::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::lasting_failures;
+
 /// The directory of registration sockets, relative to the kubelet root.
 pub const DIRECTORY: &str = "plugins_registry";
 /// Interval between scans of the directory.
@@ -178,6 +180,7 @@ async fn register(handlers: &[Arc<dyn PluginHandler>], socket: &Path) -> Registr
             "cannot notify a plugin of its registration status"
         );
     }
+    lasting_failures::PLUGIN.record(&info.name, &registered);
     match registered {
         Ok(handler) => {
             tracing::info!(r#type = info.r#type, plugin = info.name, "a plugin has registered");

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     http::{self, HttpResponse},
     index::Key,
+    lasting_failures,
     status::Status,
 };
 
@@ -89,7 +90,9 @@ impl HealthCheckServer {
                 open_port.check.write().clone_from(check);
                 continue;
             }
-            match TcpListener::bind(SocketAddr::from((self.address, *port))).await {
+            let bound = TcpListener::bind(SocketAddr::from((self.address, *port))).await;
+            lasting_failures::HEALTH_CHECK_PORT.record(&port.to_string(), &bound);
+            match bound {
                 Ok(listener) => {
                     let check = Arc::new(RwLock::new(check.clone()));
                     let cancel = CancellationToken::new();

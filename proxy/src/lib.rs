@@ -20,6 +20,7 @@ pub mod health;
 mod http;
 pub mod index;
 pub mod ingress;
+mod lasting_failures;
 pub mod model;
 mod nft;
 pub mod policies;

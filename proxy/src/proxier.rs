@@ -31,7 +31,7 @@ use crate::{
     health::{HealthCheck, HealthCheckServer, HealthChecks},
     http,
     index::{Index, Key},
-    ingress,
+    ingress, lasting_failures,
     model::{EndpointSlice, Node, Service, ServicePort},
     nft, ports,
     reserved::ReservedPorts,
@@ -548,6 +548,9 @@ async fn delete_stale_flows(family: Family, stale_frontends: conntrack::Frontend
     let result =
         tokio::task::spawn_blocking(move || conntrack::delete_stale(family, &stale_frontends))
             .await;
+    if let Ok(deleted) = &result {
+        lasting_failures::CONNTRACK.record("", deleted);
+    }
     match result {
         Ok(Ok(count)) if count > 0 => tracing::debug!(count, "deleted stale conntrack entries"),
         Ok(Ok(_)) => {}

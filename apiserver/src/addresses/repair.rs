@@ -33,6 +33,7 @@ use tokio_util::sync::CancellationToken;
 use super::{NodePortRange, ports};
 use crate::{
     auth::UserInfo,
+    lasting_failures,
     service::Handle,
     storage::{Condition, ListOptions, VersionMatch, keys},
 };
@@ -159,7 +160,9 @@ pub async fn run(handle: Handle, metrics: Metrics, cancel: CancellationToken) {
         if leadership.leader_id != Some(leadership.member_id) {
             continue;
         }
-        if let Err(error) = repair(&handle, &metrics, Timestamp::now()).await {
+        let repaired = repair(&handle, &metrics, Timestamp::now()).await;
+        lasting_failures::NODE_PORT_REPAIR.record("", &repaired);
+        if let Err(error) = repaired {
             metrics.failures.inc();
             tracing::warn!(error = format!("{error:#}"), "node port repair failed");
         }

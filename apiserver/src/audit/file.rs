@@ -16,6 +16,8 @@ use tokio::{
     sync::mpsc,
 };
 
+use crate::lasting_failures;
+
 /// Format of the rotation time in a rotated file's name.
 const ROTATION_TIME_FORMAT: &str = "%Y-%m-%dT%H-%M-%S";
 
@@ -177,10 +179,11 @@ pub async fn write(mut log_file: LogFile, mut lines: mpsc::Receiver<String>, err
         {
             written = log_file.write(&line, Timestamp::now()).await;
         }
-        if let Err(error) = match written {
-            Ok(()) => log_file.flush().await,
-            failed => failed,
-        } {
+        if written.is_ok() {
+            written = log_file.flush().await;
+        }
+        lasting_failures::AUDIT_LOG.record("", &written);
+        if let Err(error) = written {
             errors.inc();
             tracing::warn!(%error, "cannot write the audit log");
         }

@@ -10,7 +10,10 @@ use tokio::{
     time::Instant,
 };
 
-use crate::outbound::kubeconfig::{Server, webhook_backoff};
+use crate::{
+    lasting_failures,
+    outbound::kubeconfig::{Server, webhook_backoff},
+};
 
 /// Timeout of one webhook request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +44,9 @@ pub async fn send(settings: Settings, mut events: mpsc::Receiver<Value>, errors:
             "metadata": {},
             "items": batch,
         });
-        if let Err(error) = deliver(&settings, &list).await {
+        let delivered = deliver(&settings, &list).await;
+        lasting_failures::AUDIT_WEBHOOK.record("", &delivered);
+        if let Err(error) = delivered {
             errors.inc_by(count as u64);
             tracing::warn!(
                 error = format!("{error:#}"),

@@ -28,6 +28,7 @@ use tonic::{Code, Response, Status, transport::Channel};
 
 use self::metrics::Metrics;
 use super::{claims::Claims, public_key::PublicKey};
+use crate::lasting_failures;
 
 /// Timeout of the initial key fetch, including the signer's startup.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -120,6 +121,9 @@ impl Signer {
         let mut delay = self.cached_keys().refresh_hint;
         while shutdown.run_until_cancelled(tokio::time::sleep(delay)).await.is_some() {
             let fetched = shutdown.run_until_cancelled(self.fetch(CALL_TIMEOUT)).await;
+            if let Some(fetched) = &fetched {
+                lasting_failures::JWT_SIGNER.record("", fetched);
+            }
             delay = match fetched {
                 Some(Err(error)) => {
                     tracing::warn!(

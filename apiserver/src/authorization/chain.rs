@@ -19,7 +19,7 @@ use super::{
     metrics::Metrics,
     webhook::{self, Webhook},
 };
-use crate::{auth::UserInfo, metrics::reloads::hash};
+use crate::{auth::UserInfo, lasting_failures, metrics::reloads::hash};
 
 /// Interval at which the file is polled for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -229,11 +229,15 @@ async fn poll_file(
 ) {
     // Always read the file on the first iteration, in case it changed since startup.
     let mut last_stamp = None;
+    let mut tracker = lasting_failures::ReloadTracker::default();
     loop {
         let current_stamp = Some(stamp(&file.path));
         if current_stamp != last_stamp {
             last_stamp = current_stamp;
-            if let Err(error) = file.reload(&chain, Timestamp::now()).await {
+            let previous = file.text.clone();
+            let reloaded = file.reload(&chain, Timestamp::now()).await;
+            tracker.record(&file.path, file.text != previous, reloaded.as_ref().err());
+            if let Err(error) = reloaded {
                 let path = file.path.display();
                 tracing::error!(
                     %path,

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     auth::UserInfo,
+    lasting_failures,
     outbound::{kubeconfig::Server, ttl_cache::TtlCache},
 };
 
@@ -112,6 +113,7 @@ impl Webhook {
             Err(failure) => (Err(failure.error), "error"),
         };
         self.metrics.record_call(name, result, started_at.elapsed());
+        lasting_failures::AUTHORIZATION_WEBHOOK.record(name, &response);
         let decision = match response {
             Ok(response) => parse_status(&response["status"]),
             Err(error) => {

@@ -8,6 +8,7 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{Activator, config::Rules, metrics};
+use crate::lasting_failures;
 
 /// Poll interval of the file.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -71,7 +72,9 @@ pub async fn run(reload: Arc<Mutex<Reloader>>, shutdown: CancellationToken) {
             () = tokio::time::sleep(delay) => {}
         }
         let mut reload = reload.lock().await;
-        delay = match reload.reload_if_changed(Timestamp::now()).await {
+        let reloaded = reload.reload_if_changed(Timestamp::now()).await;
+        lasting_failures::CONFIGURATION.record(&reload.path.to_string_lossy(), &reloaded);
+        delay = match reloaded {
             Ok(()) => POLL_INTERVAL,
             Err(error) => {
                 let path = reload.path.display();

@@ -10,6 +10,7 @@ use std::{
 use parking_lot::Mutex;
 
 use super::LoadError;
+use crate::lasting_failures;
 
 /// Reload interval, as in client-go.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -44,10 +45,13 @@ impl<T> Reloading<T> {
             current.attempted_at = now;
             match (self.0.read)() {
                 Ok(value) => current.value = Arc::new(value),
-                Err(error) => tracing::warn!(
-                    error = error.to_string(),
-                    "cannot reload the credentials; keeping the previous ones"
-                ),
+                Err(error) => {
+                    lasting_failures::CREDENTIALS.fail("", &error);
+                    tracing::warn!(
+                        error = error.to_string(),
+                        "cannot reload the credentials; keeping the previous ones"
+                    );
+                }
             }
         }
         Arc::clone(&current.value)

@@ -9,6 +9,7 @@ mod client_commands;
 mod local;
 mod servers;
 mod status;
+mod status_causes;
 pub mod stops;
 mod volumes;
 
@@ -30,6 +31,7 @@ pub fn cases() -> Vec<Case> {
         ("client_commands", client_commands::TESTS),
         ("local", local::TESTS),
         ("servers", servers::TESTS),
+        ("status_causes", status_causes::TESTS),
         ("stops", stops::TESTS),
         ("volumes", volumes::TESTS),
     ];

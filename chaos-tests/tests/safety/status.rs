@@ -350,7 +350,7 @@ fn drain_and_fix(cluster: &mut Cluster<'_>, commands: &[String], fix: &str) -> R
 }
 
 /// Fills the small file system at `directory` until only `free_kib` KiB are free.
-fn fill(machine: &Machine<'_>, directory: &str, free_kib: u32) -> Result<()> {
+pub(super) fn fill(machine: &Machine<'_>, directory: &str, free_kib: u32) -> Result<()> {
     let size = format!("$(($(df -k --output=avail . | tail -1) - {free_kib}))KiB");
     machine.shell(&format!("cd {directory}; mountpoint -q .; fallocate -l {size} filler")).map(drop)
 }

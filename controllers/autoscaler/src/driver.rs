@@ -11,6 +11,7 @@ use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_api::resources::DAEMON_SETS;
 use kontiki_client::reflector::{Reflector, ReflectorOptions};
+use kontiki_host::lasting_failures::{Operation, Scope};
 use kontiki_scheduler::{model::Node, simulation::Watcher};
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -32,8 +33,16 @@ const DELAY_FACTOR: u32 = 4;
 /// Maximum time between two passes, which bounds how late an expired deadline is detected.
 const MAX_PASS_INTERVAL: Duration = Duration::from_secs(1);
 
+const RUN: Operation = Operation::new(
+    Scope::Server,
+    "run the cluster autoscaler",
+    "fix the cause, and the autoscaler retries by itself",
+)
+.retried_within(Duration::from_secs(30));
+
 pub async fn lead(options: Options, leading: CancellationToken) {
     if let Some(Err(error)) = leading.run_until_cancelled(Box::pin(run(&options, &leading))).await {
+        RUN.fail("", &error);
         tracing::error!("the cluster autoscaler failed: {error:#}");
         leading.run_until_cancelled(tokio::time::sleep(options.settings.scan_interval)).await;
     }
@@ -119,6 +128,7 @@ async fn run(options: &Options, leading: &CancellationToken) -> Result<()> {
 }
 
 async fn back_off(error: &anyhow::Error) {
+    RUN.fail("", error);
     tracing::warn!("cannot read or write the cluster autoscaler's state: {error:#}");
     metrics::increment(CounterEvent::ApiError);
     tokio::time::sleep(MAX_PASS_INTERVAL.mul_f64(rand::random_range(1.0..3.0))).await;

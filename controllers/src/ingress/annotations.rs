@@ -16,6 +16,9 @@ use super::{
 };
 use crate::model::Labels;
 
+/// The end of the warning about an annotation that is safe to ignore.
+pub const NO_EFFECT: &str = "has no effect";
+
 pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 
 /// An annotation's value is invalid. The message describes a valid one.
@@ -68,7 +71,7 @@ impl Annotations {
                 Ok(false) if !restricts_access(name) || matches!(value, "" | "false" | "off") => {
                     parsed.warnings.push(Problem::new(
                         "UnsupportedAnnotation",
-                        format!("{key} is not supported and has no effect"),
+                        format!("{key} is not supported and {NO_EFFECT}"),
                     ));
                     continue;
                 }
@@ -101,7 +104,7 @@ impl Annotations {
         match requirement {
             Requirement::Harmless => self
                 .warnings
-                .push(Problem::new("UnsupportedAnnotation", format!("{key} has no effect"))),
+                .push(Problem::new("UnsupportedAnnotation", format!("{key} {NO_EFFECT}"))),
             Requirement::Https => {
                 self.force_ssl_redirect = true;
                 self.https_required_by = Some(key.to_owned());

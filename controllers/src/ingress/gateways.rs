@@ -292,7 +292,8 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) 
     let problem = match view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name)
     {
         Some(class) if view.serves(&class.spec) => {
-            add_listeners(view, api, gateway, &mut plan).err()
+            plan.rejection = add_listeners(view, api, gateway, &mut plan).err();
+            plan.rejection.clone()
         }
         Some(class) if class.spec.controller != CONTROLLER => None,
         _ => {
@@ -302,9 +303,10 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, gateway: &Object<Gateway>) 
                 .iter()
                 .flat_map(Listener::claims)
                 .for_each(|claim| plan.keep_if_owned(view, &claim, None));
-            view.is_published.then(|| {
-                Problem::new("Pending", "its GatewayClass is absent or not accepted".to_owned())
-            })
+            let pending =
+                Problem::new("Pending", "its GatewayClass is absent or not accepted".to_owned());
+            plan.rejection = view.is_enabled.then(|| pending.clone());
+            view.is_published.then_some(pending)
         }
     };
     if problem.is_some() {

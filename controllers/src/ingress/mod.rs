@@ -24,6 +24,7 @@ mod shard;
 #[cfg(test)]
 mod tests;
 mod third_party;
+mod unserved;
 mod view;
 mod watches;
 
@@ -51,6 +52,7 @@ use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+pub use self::unserved::SERVE_ROUTE;
 use self::{
     index::Index,
     ownership::RELEASE_DELAY,
@@ -249,6 +251,7 @@ async fn reconcile(controller: Arc<Controller>, key: ObjectKey) -> ReconcileResu
         }
         _ => {
             index.untrack(&key);
+            unserved::record(&key, &Plan::default());
             controller.warnings.lock().remove(&key);
             controller.publish(&plan, &record_key, stored.as_deref()).await.map(|()| None)
         }
@@ -307,6 +310,7 @@ impl Controller {
         {
             plan.warnings.insert(Problem::new("FailedSync", error.to_string()));
         }
+        unserved::record(key, &plan);
         self.record_warnings(key, resource, &plan);
         result.map(|()| (!plan.warnings.is_empty()).then_some(WARNING_INTERVAL))
     }

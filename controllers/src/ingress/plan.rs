@@ -26,6 +26,8 @@ pub struct Plan {
     /// A merge patch; null leaves the status alone.
     pub status: Value,
     pub warnings: BTreeSet<Problem>,
+    /// Why the object is not served, if no warning gives that reason.
+    pub rejection: Option<Problem>,
     pub holdings: BTreeMap<Claim, Holding>,
     /// The claims that belong to other namespaces.
     pub denied_claims: BTreeSet<Claim>,

@@ -28,6 +28,10 @@ pub fn compile(view: &View<'_>, api: &GatewayCaches, kind: &str, route: &Object<
         let class = gateway.as_ref().and_then(|gateway| {
             view.get(&api.classes, "GatewayClass", "", &gateway.spec.gateway_class_name)
         });
+        if gateway.is_none() && view.is_enabled {
+            let message = format!("Gateway {namespace}/{name} does not exist");
+            plan.rejection = Some(Problem::new("NoMatchingParent", message));
+        }
         let Some((gateway, class)) = gateway.zip(class) else {
             keep_named_hosts(view, &mut plan, route);
             continue;

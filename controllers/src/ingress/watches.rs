@@ -17,6 +17,7 @@ use super::{
     objects::{Crd, GATEWAY_GROUP, Object},
     view::GatewayCaches,
 };
+use crate::context::{SYNC_CACHE, SYNC_ERROR};
 use crate::load_balancer::PoolConfigMap;
 
 const GATEWAY_KINDS: [(&str, &str); 5] = [
@@ -162,11 +163,13 @@ pub async fn wait_for_sync<T: DeserializeOwned + Send + Sync + 'static>(
     kind: &str,
 ) {
     while tokio::time::timeout(Duration::from_secs(30), cache.synced()).await.is_err() {
+        SYNC_CACHE.fail(kind, SYNC_ERROR);
         tracing::warn!(
             kind,
             "the ingress controller cannot list a kind; routes that depend on it are not updated"
         );
     }
+    SYNC_CACHE.resolve(kind);
     if !cache.is_synced() {
         std::future::pending::<()>().await;
     }

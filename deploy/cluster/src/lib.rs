@@ -26,6 +26,7 @@ mod machine;
 mod marker;
 pub mod operator;
 pub mod protocol;
+mod reachability;
 mod records;
 mod removal;
 pub mod revocation;

@@ -44,6 +44,9 @@ pub const CA_ROTATION_AGENT: &str = "/kontiki/v1/ca-rotation/agent";
 pub const BACKUPS: &str = "/kontiki/v1/backups";
 /// `GET`: [`ServerStatus`].
 pub const STATUS: &str = "/kontiki/v1/status";
+/// `GET`: returns each server's view of the others, or only the responding server's with
+/// `?local=true`.
+pub const REACHABILITY: &str = "/kontiki/v1/reachability";
 /// Carries a request as base64-encoded JSON.
 pub const REQUEST_HEADER: &str = "kontiki-request";
 
@@ -261,6 +264,13 @@ impl Member {
     }
 }
 
+/// The beginning of the entry in [`ServerStatus::problems`] about the store's quota.
+pub(crate) const STORE_FULL: &str = "the store is out of space";
+/// The same for Secrets that cannot be decrypted.
+pub(crate) const CANNOT_DECRYPT: &str = "cannot decrypt";
+/// The same for other stored objects that cannot be read.
+pub(crate) const CANNOT_READ: &str = "cannot read a stored object";
+
 /// A server's self-reported status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
@@ -287,6 +297,14 @@ pub struct ServerStatus {
     pub disputed: BTreeSet<u64>,
     /// Failures of the server's background tasks, such as a manifest that cannot be applied.
     pub problems: Vec<String>,
+    /// The server's clock. Older servers report neither this nor the following fields.
+    pub time: Option<Timestamp>,
+    /// False with `--disable-scheduler`.
+    pub has_scheduler: Option<bool>,
+    /// False with `--disable-controllers`.
+    pub has_controllers: Option<bool>,
+    /// False with `--disable-load-balancer`.
+    pub has_load_balancer: Option<bool>,
 }
 
 #[cfg(test)]

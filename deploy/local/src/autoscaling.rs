@@ -27,7 +27,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
-    membership,
+    lasting_failures, membership,
     paths::Paths,
     provision,
     spec::{AGENTS_MAX, ClusterSpec, Node, Role, node_name},
@@ -87,6 +87,7 @@ async fn listen(service: Arc<Service>, socket: PathBuf) {
     let mut connections = JoinSet::new();
     loop {
         if let Err(error) = accept(&service, &socket, &mut connections).await {
+            lasting_failures::AUTOSCALER.fail("", &error);
             tracing::error!(
                 "cannot serve the cluster autoscaler on {}: {error:#}",
                 socket.display()

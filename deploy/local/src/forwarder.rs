@@ -31,7 +31,7 @@ use crate::{
         probe::Probe,
         services::ForwardedPorts,
     },
-    link,
+    lasting_failures, link,
     paths::Paths,
     spec::ClusterSpec,
 };
@@ -239,6 +239,7 @@ pub fn start(
             tokio::try_join!(connections, datagrams, watch_services, watch_spec).map(|_| ())
         });
         if let Err(error) = result {
+            lasting_failures::FORWARDER.fail("", &error);
             tracing::error!("forwarder: {error:#}");
         }
     });

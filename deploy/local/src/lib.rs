@@ -44,6 +44,7 @@ pub mod images;
 pub mod join;
 pub mod kind_config;
 pub mod kubeconfig;
+mod lasting_failures;
 pub mod launch;
 pub mod link;
 pub mod list;

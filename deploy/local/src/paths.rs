@@ -137,7 +137,7 @@ impl Paths {
     /// The entries of the cluster's directory in deletion order: derived files before their
     /// sources.
     #[must_use]
-    pub fn owned_entries(&self) -> [PathBuf; 16] {
+    pub fn owned_entries(&self) -> [PathBuf; 17] {
         [
             self.nodes(),
             self.preserved_data(),
@@ -147,6 +147,7 @@ impl Paths {
             self.created_mount_points(),
             self.ingress_ports(),
             self.closed_ports(),
+            self.supervisor_failures(),
             self.localhost_owners(),
             self.chaos_lock(),
             self.disk_faults(),
@@ -192,6 +193,11 @@ impl Paths {
     #[must_use]
     pub fn closed_ports(&self) -> PathBuf {
         self.root.join("closed-ports.json")
+    }
+
+    /// The operations of the supervisor that keep failing.
+    pub fn supervisor_failures(&self) -> PathBuf {
+        self.root.join("supervisor-failures.json")
     }
 
     /// The volumes of removed nodes, and the servers' data from before a restore.

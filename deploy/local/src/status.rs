@@ -10,7 +10,7 @@ use kontiki_cluster::status::{self, Observation, ProcessState, Report, Target, o
 use crate::{
     chaos::timeline,
     forwarder::{ingress, service_ports, services},
-    link,
+    lasting_failures, link,
     paths::Paths,
     processes,
 };
@@ -25,6 +25,8 @@ pub fn report(name: &str) -> Result<Report> {
     let ingress_ports = if host.supervised { ingress::host_ports(&paths) } else { BTreeMap::new() };
     let closed_ports =
         if host.supervised { service_ports::closed_ports(&paths) } else { Vec::new() };
+    let supervisor_failures =
+        if host.supervised { lasting_failures::read(&paths) } else { Vec::new() };
     let mut running: Vec<_> =
         host.servers().filter(|server| server.process == ProcessState::Running).collect();
     running.sort_by_key(|server| !server.api_ready);
@@ -38,6 +40,7 @@ pub fn report(name: &str) -> Result<Report> {
         })?,
     };
     observed.host = Some(host);
+    observed.supervisor_failures = supervisor_failures;
     Ok(Report {
         ingress_ports,
         closed_ports,

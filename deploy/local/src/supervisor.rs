@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     autoscaling, cgroup,
     crash_loop::{self, RestartTracker},
-    egress, faults, forwarder,
+    egress, faults, forwarder, lasting_failures,
     launch::this_program,
     link,
     mode::{self, Mode, USER_VARIABLE},
@@ -152,6 +152,9 @@ async fn supervise(name: &str, cancel: CancellationToken) -> Result<()> {
             .clone()
             .run_until_cancelled_owned(autoscaling::serve(paths.clone(), spec_sender.subscribe())),
     );
+    tokio::spawn(
+        cancel.clone().run_until_cancelled_owned(lasting_failures::publish(paths.clone())),
+    );
     notify_ready()?;
     run_nodes(&paths, &spec_sender, &cancel).await;
     let spec = spec_sender.borrow().clone();
@@ -192,6 +195,7 @@ async fn run_nodes(
             let failure = provision::encryption::copy_from_servers(paths, &spec)
                 .and(provision::rotation::sync(paths, &spec, &mut synced_stamps))
                 .err();
+            lasting_failures::ROTATED_KEYS.record("", &failure.as_ref().map_or(Ok(()), Err));
             if !std::mem::replace(&mut has_failed, failure.is_some())
                 && let Some(error) = failure
             {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use kontiki_host::lasting_failures::{Operation, Scope};
 use kontiki_host::reload::Reloading;
 use kontiki_store::tls::ReloadingCert;
 use rustls::crypto::ring;
@@ -44,10 +45,17 @@ pub(crate) fn reloading_ca(path: &Path) -> Result<Reloading<String>> {
     })
 }
 
+const RESTRICT: Operation = Operation::new(
+    Scope::Process,
+    "restrict a data directory to its owner",
+    "other users may read it until you run `chmod 700` on it and restart the process",
+);
+
 /// Restricts a data directory to its owner: it holds the cluster's objects or the containers'
 /// files.
 pub fn restrict_to_owner(directory: &Path) {
     if let Err(error) = fs::set_permissions(directory, fs::Permissions::from_mode(0o700)) {
+        RESTRICT.fail(&directory.to_string_lossy(), &error);
         tracing::warn!(
             directory = %directory.display(),
             %error,

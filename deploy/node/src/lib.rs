@@ -13,6 +13,7 @@ pub mod disk;
 pub mod disk_check;
 pub mod files;
 pub mod kubeconfig;
+pub mod lease_report;
 pub mod preflight;
 pub mod server;
 pub mod standalone;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use self::topology::{Cpu, CpuSet};
 use crate::{
-    Options, disk,
+    Options, disk, lasting_failures,
     pods::{
         config::qos_class,
         enums::{ContainerType, QosClass},
@@ -277,6 +277,7 @@ impl CpuManager {
         let saved = disk::save_snapshot(&self.assignments, |assignments| {
             disk::replace(&self.file, assignments)
         });
+        lasting_failures::ASSIGNMENTS.record("CPUs", &saved);
         if let Err(error) = saved {
             tracing::error!(%error, "cannot save the CPU assignments");
         }

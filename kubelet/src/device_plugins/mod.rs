@@ -40,6 +40,7 @@ use self::inventory::{Allocation, Candidates, Inventory};
 use crate::{
     Options, disk,
     health::NodeHealth,
+    lasting_failures,
     pods::model,
     topology_manager::{Hints, NumaMask},
 };
@@ -209,7 +210,9 @@ impl DevicePlugins {
 
     fn write_checkpoint(&self) {
         let write = |inventory: &Inventory| checkpoint::write(&self.directory, inventory);
-        if let Err(error) = disk::save_snapshot(&self.inventory, write) {
+        let saved = disk::save_snapshot(&self.inventory, write);
+        lasting_failures::ASSIGNMENTS.record("devices", &saved);
+        if let Err(error) = saved {
             tracing::error!(%error, "cannot save the device allocations");
         }
     }

@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 
 use super::inventory::Inventory;
 use crate::{
-    metrics,
+    lasting_failures, metrics,
     pods::{Pods, ResourceManagers, model},
 };
 
@@ -37,7 +37,10 @@ pub async fn run(
 ) {
     let listener = match listen(&directory.join(SOCKET)) {
         Ok(listener) => listener,
-        Err(error) => return tracing::error!(%error, "cannot start the PodResources API"),
+        Err(error) => {
+            lasting_failures::LISTENER.fail("PodResources", &error);
+            return tracing::error!(%error, "cannot start the PodResources API");
+        }
     };
     let incoming = Box::pin(stream::unfold(listener, |listener| async {
         let accepted = listener.accept().await.map(|(stream, _)| stream);
@@ -48,6 +51,7 @@ pub async fn run(
     if let Err(error) =
         server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await
     {
+        lasting_failures::LISTENER.fail("PodResources", &error);
         tracing::error!(%error, "the PodResources API stopped");
     }
 }

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::{CALL_TIMEOUT, DevicePlugins, Plugin};
-use crate::plugins::PluginHandler;
+use crate::{lasting_failures, plugins::PluginHandler};
 
 /// The kubelet's socket. Plugins re-register when it is recreated.
 const SOCKET: &str = "kubelet.sock";
@@ -43,6 +43,7 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     let listener = match listen(&plugins.directory) {
         Ok(listener) => listener,
         Err(error) => {
+            lasting_failures::LISTENER.fail("device plugins", &error);
             return tracing::error!(
                 %error,
                 "cannot start the device plugin registration server; pods get no plugin devices",
@@ -60,6 +61,7 @@ pub async fn run(plugins: Arc<DevicePlugins>, cancel: CancellationToken) {
     if let Err(error) =
         server.serve_with_incoming_shutdown(incoming, cancel.cancelled_owned()).await
     {
+        lasting_failures::LISTENER.fail("device plugins", &error);
         tracing::error!(%error, "the device plugin registration server stopped");
     }
 }

@@ -40,7 +40,9 @@ use self::{
     health::Health,
     resource_claim::ResourceClaim,
 };
-use crate::{Options, disk, key_locks::KeyLocks, plugins::PluginHandler, pods::model};
+use crate::{
+    Options, disk, key_locks::KeyLocks, lasting_failures, plugins::PluginHandler, pods::model,
+};
 
 /// Backoff for unpreparing a claim.
 const UNPREPARE_BACKOFF: Exponential =
@@ -276,6 +278,7 @@ impl Claims {
         let saved = disk::save_snapshot(&self.prepared, |prepared| {
             checkpoint::write(&self.directory, prepared)
         });
+        lasting_failures::ASSIGNMENTS.record("ResourceClaims", &saved);
         if let Err(error) = saved {
             tracing::error!(%error, "cannot save the prepared ResourceClaims");
         }

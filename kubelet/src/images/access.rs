@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::verification::Verification;
-use crate::{disk, runtime::RegistryAuth};
+use crate::{disk, lasting_failures, runtime::RegistryAuth};
 
 const FILE: &str = "image_access.json";
 
@@ -129,6 +129,7 @@ impl ImageAccess {
                     io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof
                 ) =>
             {
+                lasting_failures::IMAGE_ACCESS.fail(&file.to_string_lossy(), &error);
                 tracing::error!(
                     file = %file.display(), %error,
                     "the image access records are corrupt, so pods must pull their images again; \

@@ -20,7 +20,7 @@ use super::{
     staging::{self, StagingDir, ignore_not_found},
     tree::with_path,
 };
-use crate::disk;
+use crate::{disk, lasting_failures};
 
 /// Name of the file in the store's root that holds its [`SharedPoolMembership`].
 const SHARING_FILE: &str = "shared-layers.json";
@@ -198,7 +198,9 @@ impl ImageStore {
 
     fn fresh_cache(&self) -> MutexGuard<'_, RecordCache> {
         let mut cache = self.cache.lock();
-        if let Err(error) = self.refresh(&mut cache) {
+        let refreshed = self.refresh(&mut cache);
+        lasting_failures::IMAGE_RECORDS.record("", &refreshed);
+        if let Err(error) = refreshed {
             tracing::warn!(%error, "cannot read the image records");
         }
         cache

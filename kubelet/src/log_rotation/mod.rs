@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::retention::{Step, plan_cleanup, rotated_path};
 use crate::{
-    Options,
+    Options, lasting_failures,
     runtime::{Container, ContainerState},
 };
 
@@ -53,9 +53,9 @@ pub async fn run(options: Options, cancel: CancellationToken) {
         for container in
             containers.iter().filter(|container| container.state == ContainerState::Running)
         {
-            if let Err(error) =
-                rotate_if_needed(&options, container, bytes_max, policy.files_max).await
-            {
+            let rotated = rotate_if_needed(&options, container, bytes_max, policy.files_max).await;
+            lasting_failures::LOG_ROTATION.record(&container.id, &rotated);
+            if let Err(error) = rotated {
                 tracing::warn!(
                     container = container.id,
                     error = format!("{error:#}"),

@@ -23,6 +23,7 @@ use super::{
     namespace::{get_link_index, run_in_namespace, with_netlink},
     pod::INTERFACE,
 };
+use crate::lasting_failures;
 
 /// The `local` routing table, which holds the route for 127.0.0.0/8. The kernel consults it first,
 /// so a more specific route must be in the same table.
@@ -138,6 +139,7 @@ impl LoopbackRange {
                 .ok()
                 .and_then(Result::err)
                 .map(|error| format!("{error:#}"));
+            lasting_failures::LOAD_BALANCER_ROUTE.record("", &error.as_ref().map_or(Ok(()), Err));
             if error.is_some() && error != last_error {
                 tracing::warn!(
                     range = %self,

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::{Pods, status::owned_condition_types};
+use crate::lasting_failures;
 
 /// The backoff after an error.
 const BACKOFF: Exponential = Exponential::new(Duration::from_millis(50), Duration::from_secs(10));
@@ -136,6 +137,14 @@ pub async fn run(target: Target, mut statuses: watch::Receiver<Value>, sent: wat
                     sent.send_replace(status);
                 }
                 Err(error) => {
+                    // An API server that is unreachable or busy is not this node's failure.
+                    if error
+                        .status()
+                        .is_some_and(|status| matches!(status.code, 400 | 403 | 422 | 500))
+                    {
+                        let pod = format!("{}/{}", target.namespace, target.name);
+                        lasting_failures::POD_STATUS.fail(&pod, &error);
+                    }
                     tracing::warn!(
                         pod = target.name,
                         %error,

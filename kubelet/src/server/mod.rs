@@ -46,7 +46,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::streams::spdy;
 pub use self::{logs::last_lines, system_logs::log_directory};
 use crate::{
-    Error, Options,
+    Error, Options, lasting_failures,
     pods::{Pods, config, model},
     runtime::{Container, ContainerState, ExecRequest, RuntimeService, SandboxState},
 };
@@ -182,7 +182,10 @@ impl Server {
     pub async fn serve(self, cancel: CancellationToken) {
         let listener = match TcpListener::from_std(self.listener) {
             Ok(listener) => listener,
-            Err(error) => return tracing::error!(%error, "cannot serve the kubelet's API"),
+            Err(error) => {
+                lasting_failures::LISTENER.fail("logs and exec", &error);
+                return tracing::error!(%error, "cannot serve the kubelet's API");
+            }
         };
         tokio::spawn(
             cancel.clone().run_until_cancelled_owned(watch_trust(Arc::clone(&self.shared))),

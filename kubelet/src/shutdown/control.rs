@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{POLL_PERIOD, withdraw};
-use crate::{Options, health::NodeHealth, pods::Handle};
+use crate::{Options, health::NodeHealth, lasting_failures, pods::Handle};
 
 /// Name of the socket in the agent's run directory.
 pub const SOCKET: &str = "shutdown.sock";
@@ -97,6 +97,7 @@ pub async fn serve(options: &Options, health: &NodeHealth, pods: &Handle, record
     let listener = match Listener::bind(&options.shutdown_socket) {
         Ok(listener) => listener,
         Err(error) => {
+            lasting_failures::LISTENER.fail("shutdown requests", &error);
             tracing::warn!(
                 %error,
                 "cannot listen for shutdown requests; pods will terminate without DNS",

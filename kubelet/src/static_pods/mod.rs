@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use self::removals::RemovalWatcher;
+use crate::lasting_failures;
 
 /// The hash of a static pod's manifest.
 pub const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
@@ -90,6 +91,7 @@ pub fn start(
                         (Files::new(), BTreeSet::new())
                     }
                     Err(error) => {
+                        lasting_failures::STATIC_POD_DIRECTORY.fail("", &error);
                         // Keep the current pods running.
                         tracing::warn!(
                             directory = %dir.display(),
@@ -99,6 +101,7 @@ pub fn start(
                         continue;
                     }
                 };
+            lasting_failures::STATIC_POD_DIRECTORY.resolve("");
             if sender.borrow().is_some()
                 && removed.is_empty()
                 && files == previous_files
@@ -199,9 +202,12 @@ fn list_manifests(manifest_path: &Path) -> io::Result<Files> {
 /// Parses the manifests, skipping invalid ones. If two pods have the same name, the first wins.
 fn load_pods(paths: &FirstSeen, node_name: &str) -> Vec<Arc<Pod>> {
     let mut pods: Vec<Arc<Pod>> = Vec::new();
+    lasting_failures::STATIC_POD.retain(|path| paths.contains_key(Path::new(path)));
     for (path, first_seen) in paths {
         let text = fs::read(path).map_err(anyhow::Error::from);
-        match text.and_then(|text| manifest::parse(&text, path, node_name, *first_seen)) {
+        let parsed = text.and_then(|text| manifest::parse(&text, path, node_name, *first_seen));
+        lasting_failures::STATIC_POD.record(&path.to_string_lossy(), &parsed);
+        match parsed {
             Ok(pod) => {
                 let name = |pod: &Pod| (pod.metadata.namespace.clone(), pod.metadata.name.clone());
                 if !pods.iter().any(|previous_files| name(previous_files) == name(&pod)) {

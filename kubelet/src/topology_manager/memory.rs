@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     cpu_manager::topology,
-    disk,
+    disk, lasting_failures,
     pods::{
         config::qos_class,
         enums::{ContainerType, QosClass},
@@ -241,7 +241,9 @@ impl MemoryManager {
 
     fn write_checkpoint(&self) {
         let write = |assignments: &Assignments| disk::replace(&self.file, assignments);
-        if let Err(error) = disk::save_snapshot(&self.assignments, write) {
+        let saved = disk::save_snapshot(&self.assignments, write);
+        lasting_failures::ASSIGNMENTS.record("memory", &saved);
+        if let Err(error) = saved {
             tracing::error!(%error, "cannot save the memory assignments");
         }
     }

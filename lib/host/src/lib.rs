@@ -4,6 +4,7 @@ pub mod environment;
 pub mod files;
 pub mod interruptible;
 pub mod kubeconfig_lock;
+pub mod lasting_failures;
 pub mod no_proxy;
 pub mod output;
 pub mod reload;

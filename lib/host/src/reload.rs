@@ -14,7 +14,14 @@ use std::{
 use parking_lot::Mutex;
 
 use self::stamp_reader::StampReader;
+use crate::lasting_failures::{Operation, Scope};
 
+const RELOAD: Operation = Operation::new(
+    Scope::Process,
+    "reload a certificate or a key",
+    "correct the file, without which the process does not start again",
+)
+.retried_within(Duration::from_mins(2));
 /// How long [`Reloading::recent`] may miss a change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Poll interval for tasks that must act on a change within a second.
@@ -115,7 +122,11 @@ impl<T: 'static> Reloading<T> {
         if stamps == last.stamps && !last.has_failed {
             return;
         }
-        match (self.load)() {
+        let loaded = (self.load)();
+        if let Some(path) = self.paths.first() {
+            RELOAD.record(&path.to_string_lossy(), &loaded);
+        }
+        match loaded {
             Ok(value) => {
                 tracing::info!(files = ?self.paths, "reloaded the changed files");
                 *last = Loaded::new(value, stamps);

@@ -26,7 +26,7 @@ use super::{
     routing::Router,
     settings::{ClusterDns, ConfigMapData, Settings},
 };
-use crate::{Options, failures::Component};
+use crate::{Options, failures::Component, lasting_failures};
 
 const NAMESPACE: &str = "kube-system";
 const NAME: &str = "kube-dns";
@@ -118,11 +118,14 @@ impl<'a> Loader<'a> {
         let file = self.file.clone();
         let data = self.applied.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || save(&file, &data)).await {
+            lasting_failures::DNS_CONFIGURATION.fail("", &error);
             tracing::warn!(
                 path = %self.file.display(),
                 %error,
                 "cannot save the DNS configuration",
             );
+        } else {
+            lasting_failures::DNS_CONFIGURATION.resolve("");
         }
         Ok(())
     }

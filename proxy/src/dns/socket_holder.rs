@@ -23,6 +23,8 @@ use tokio::{
     net::{TcpListener, UdpSocket, UnixStream},
 };
 
+use crate::lasting_failures;
+
 const SOCKET_NAME: &str = "dns.sock";
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTART_BACKOFF: Duration = Duration::from_secs(10);
@@ -93,6 +95,7 @@ impl SocketHolder {
                     .await
                     .err()
                     .map_or_else(|| "it has exited".to_owned(), |error| error.to_string());
+                lasting_failures::DNS_SOCKETS.fail("", &error);
                 tracing::warn!(
                     error,
                     "no process holds the DNS sockets, so lookups would fail during a restart; \

@@ -25,6 +25,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
+use crate::lasting_failures;
+
 const SOCKET_NAME: &str = "ingress.sock";
 /// A proxy that does not respond within this time is killed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -158,6 +160,7 @@ impl Process {
     pub async fn exited(&mut self) {
         let Some(stream) = &mut self.control else { return std::future::pending().await };
         drop(stream.read_u8().await);
+        lasting_failures::INGRESS_PROCESS.fail("", "it exits repeatedly");
         tracing::warn!("the ingress proxy has exited; restarting it");
         self.control = None;
     }

@@ -16,6 +16,7 @@ use std::{
 use kontiki_api::status::Status;
 
 use super::UserInfo;
+use crate::lasting_failures;
 
 const ROLE_TABLE: &str = include_str!("roles.txt");
 const NAMESPACE: &str = "kube-system";
@@ -70,6 +71,7 @@ pub(crate) fn is_reserved(user: &str, has_controllers: bool) -> bool {
 /// Logs a failed authorization if the user is a controller, which would otherwise retry silently.
 pub(crate) fn log_denial(user: &UserInfo, status: &Status) {
     if let Some(controller) = controller_of(&user.name) {
+        lasting_failures::CONTROLLER_ACCESS.fail(controller, &status.message);
         tracing::warn!(controller, reason = %status.message, "controller request denied");
     }
 }

@@ -38,7 +38,10 @@ use super::{
     TokenError, UserInfo,
     keys::{TOKEN_BYTES_MAX, validation},
 };
-use crate::outbound::{self, Target, tls};
+use crate::{
+    lasting_failures,
+    outbound::{self, Target, tls},
+};
 
 /// Timeout of one request to the issuer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -95,6 +98,7 @@ impl OpenId {
 
     async fn refresh_keys(&self, fetch_interval: Duration) {
         while let Err(error) = self.discover_jwks_uri().await {
+            lasting_failures::OIDC.fail(&self.issuer.url, &error);
             tracing::warn!(
                 issuer = self.issuer.url,
                 error = format!("{error:#}"),
@@ -102,10 +106,13 @@ impl OpenId {
             );
             tokio::time::sleep(RETRY_DELAY).await;
         }
+        lasting_failures::OIDC.resolve(&self.issuer.url);
         self.is_discovered.send_replace(true);
         self.refresh_requested.notified().await;
         loop {
-            let delay = match self.fetch_keys().await {
+            let fetched = self.fetch_keys().await;
+            lasting_failures::OIDC.record(&self.issuer.url, &fetched);
+            let delay = match fetched {
                 Ok(keys) => {
                     self.keys.send_replace(Arc::new(keys));
                     REFRESH_INTERVAL

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{AuthenticationConfig, Issuer, OpenId};
 use crate::{
     auth::user::Anonymous,
+    lasting_failures,
     metrics::reloads::{Reloads, hash},
 };
 
@@ -107,13 +108,16 @@ impl Issuers {
     async fn poll_file(self: Arc<Self>, mut file: ConfigurationFile, shutdown: CancellationToken) {
         // Always read the file on the first iteration, in case it changed since startup.
         let mut last_stamp = None;
+        let mut tracker = lasting_failures::ReloadTracker::default();
         loop {
             let current_stamp = Some(stamp(&file.path));
             if current_stamp != last_stamp {
                 last_stamp = current_stamp;
-                if let Err(ReloadError { error, is_temporary }) =
-                    self.reload(&mut file, &shutdown).await
-                {
+                let previous = file.text.clone();
+                let reloaded = self.reload(&mut file, &shutdown).await;
+                let error = reloaded.as_ref().err().map(|failure| &failure.error);
+                tracker.record(&file.path, file.text != previous, error);
+                if let Err(ReloadError { error, is_temporary }) = reloaded {
                     self.reloads.record_reload(false, Timestamp::now());
                     let path = file.path.display();
                     tracing::error!(

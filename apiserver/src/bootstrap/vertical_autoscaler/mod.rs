@@ -19,7 +19,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::{RETRY_DELAY, ensure_until_done, roles, send};
-use crate::{admission::VERTICAL_AUTOSCALER, service::Handle};
+use crate::{admission::VERTICAL_AUTOSCALER, lasting_failures, service::Handle};
 
 /// How long readiness waits for the installation, which an unavailable admission webhook can block.
 const READINESS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -89,6 +89,7 @@ async fn maintain_crds(handle: Handle) {
             .filter(|(key, _)| storage.get_cached(resource, "", &crd_name(key)).is_err());
         let creations: Vec<_> = missing.map(|(_, manifest)| create(&handle, manifest)).collect();
         if let Some(error) = join_all(creations).await.into_iter().find_map(Result::err) {
+            lasting_failures::VPA_CRDS.fail("", &error);
             let delay = backoff.next_delay();
             if delay == CREATE_BACKOFF.max {
                 tracing::warn!(
@@ -98,6 +99,7 @@ async fn maintain_crds(handle: Handle) {
             }
             tokio::time::sleep(delay.mul_f64(rand::random_range(0.5..1.5))).await;
         } else {
+            lasting_failures::VPA_CRDS.resolve("");
             backoff.reset();
             changes.changed().await;
         }

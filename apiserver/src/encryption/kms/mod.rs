@@ -34,6 +34,7 @@ use super::{
     error::{TransformError, aggregate},
     metrics::hash,
 };
+use crate::lasting_failures;
 
 pub use plugin::PluginConfig;
 
@@ -255,6 +256,7 @@ impl Service {
                 }
                 let Some(service) = service.upgrade() else { return };
                 let result = service.check_health(&metrics).await;
+                lasting_failures::KMS.record(service.name(), &result);
                 if let Err(error) = &result {
                     tracing::warn!(
                         provider = service.name(),

@@ -9,6 +9,7 @@ use std::{
 };
 
 use kontiki_api::resources::ResourceKey;
+use kontiki_host::lasting_failures::{Operation, Scope};
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
@@ -28,6 +29,12 @@ const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The interval is at least this multiple of the time that encoding took, which bounds the cost of
 /// a large cache.
 const SAVE_INTERVAL_FACTOR: u32 = 100;
+
+const SAVE: Operation = Operation::new(
+    Scope::Agent,
+    "save a checkpoint",
+    "make the directory writable, or a restart without servers loses Services, policies and routes",
+);
 
 /// The file's contents: namespace, name and projection of each object.
 type Objects<T> = Vec<(String, String, Arc<T>)>;
@@ -178,9 +185,15 @@ impl<T: Serialize> Saver<T> {
         if let Err(error) =
             encoded.map_err(io::Error::from).and_then(|bytes| replace(&self.file, &bytes))
         {
-            tracing::warn!(path = %self.file.display(), %error, "cannot save a checkpoint");
+            if SAVE.fail(&self.file.to_string_lossy(), &error) {
+                tracing::warn!(path = %self.file.display(), %error, "cannot save a checkpoint");
+            }
             // A stale checkpoint would undo newer changes at the next start.
             drop(fs::remove_file(&self.file));
+            // Retry without waiting for the next change.
+            self.is_dirty.send_replace(true);
+        } else {
+            SAVE.resolve(&self.file.to_string_lossy());
         }
         encoding_time
     }
@@ -189,6 +202,7 @@ impl<T: Serialize> Saver<T> {
 impl<T: Serialize> Drop for Saver<T> {
     fn drop(&mut self) {
         self.save();
+        SAVE.resolve(&self.file.to_string_lossy());
     }
 }
 

@@ -6,6 +6,7 @@ mod join;
 mod long_poll;
 mod members;
 mod rate_limit;
+mod reachability;
 mod remove_member;
 mod resync;
 mod revocations;
@@ -15,8 +16,9 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use anyhow::Result;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use futures::future::BoxFuture;
-use kontiki_api::{revocation::PATH as REVOCATIONS, status::Status};
+use kontiki_api::{resources::SECRETS, revocation::PATH as REVOCATIONS, status::Status};
 use kontiki_apiserver::service::{Call, ExtraRoutes};
+use kontiki_host::lasting_failures::{self, Scope};
 use kontiki_node::disk::find_shortage;
 use kontiki_pki::CertificateAuthority;
 use kontiki_proto::etcdserverpb::{AlarmRequest, AlarmType};
@@ -46,11 +48,13 @@ pub(super) struct Routes {
     context: Arc<ServerContext>,
     rate_limit: Mutex<RateLimit>,
     info_digest: watch::Receiver<String>,
+    disk_warnings: reachability::DiskWarnings,
 }
 
 impl Routes {
     pub(super) fn new(context: Arc<ServerContext>) -> Self {
         Self {
+            disk_warnings: reachability::watch_disks(Arc::clone(&context)),
             info_digest: info::watch_digest(Arc::clone(&context)),
             context,
             rate_limit: Mutex::default(),
@@ -69,6 +73,9 @@ impl Routes {
             self.context.problems.lock().values().flatten().cloned().collect();
         problems.extend(encryption::decryption_problem(&self.context));
         problems.extend(tasks::backups::unreported_problem(&self.context));
+        problems.extend(self.unreadable_object());
+        let failures = lasting_failures::list(&[Scope::Server, Scope::Process]);
+        problems.extend(failures.iter().map(ToString::to_string));
         let alarms = self.context.store.alarm(AlarmRequest::default()).await.unwrap_or_default();
         if alarms.iter().any(|alarm| alarm.alarm() == AlarmType::Nospace) {
             // Omit `database space exceeded` errors, which are only symptoms. The member that
@@ -78,9 +85,11 @@ impl Routes {
         for alarm in alarms.iter().filter(|alarm| alarm.member_id == self.context.store.member_id())
         {
             problems.push(match alarm.alarm() {
-                AlarmType::Nospace => "the store is out of space and refuses writes; free some \
-                                       with `kontiki delete`, or raise --quota-backend-bytes"
-                    .to_owned(),
+                AlarmType::Nospace => format!(
+                    "{} and refuses writes; free some with `kontiki delete`, or raise \
+                     --quota-backend-bytes",
+                    protocol::STORE_FULL
+                ),
                 _ => format!(
                     "its store is corrupt; run `kontiki member remove {}`, and join it again",
                     self.context.server.name()
@@ -105,7 +114,23 @@ impl Routes {
             revision: self.context.store.revision(),
             backups: Some(self.context.backups.status()),
             problems,
+            time: Some(jiff::Timestamp::now()),
+            has_scheduler: Some(options.has_scheduler),
+            has_controllers: Some(options.has_controllers),
+            has_load_balancer: Some(self.context.server.settings().load_balancer),
         }
+    }
+
+    /// Describes the first stored object that cannot be read. Secrets have their own check.
+    fn unreadable_object(&self) -> Option<String> {
+        let caches = self.context.api.server().storage.caches.all();
+        let mut others = caches.iter().filter(|cache| cache.resource.key != SECRETS);
+        let (key, reason) = others.find_map(|cache| cache.first_unreadable(""))?;
+        Some(format!(
+            "{}, so lists of its kind fail: {key}: {reason}; restore the key that encrypted it \
+             or, if it is damaged, delete it from the store",
+            protocol::CANNOT_READ
+        ))
     }
 
     fn is_from_expelled_node(&self, call: &Call) -> bool {
@@ -130,6 +155,9 @@ impl Routes {
                 encode(self.with_rate_limit(call, self.renew(decode_request_header(call)?)).await?)
             }
             ("GET", protocol::STATUS, _) => encode(self.status().await),
+            ("GET", protocol::REACHABILITY, _) => {
+                encode(Box::pin(self.views(call.info.flag("local"))).await)
+            }
             ("GET", protocol::KEY_ROTATION, _) => {
                 let rotation = encryption::status(&self.context).await.map_err(unavailable)?;
                 encode(rotation.ok_or_else(|| {

@@ -1,10 +1,14 @@
 //! A server's own certificates, which it signs itself, and the admin kubeconfig.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    sync::Arc,
+};
 
 use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_api::revocation::Revocations;
+use kontiki_apiserver::outbound::tls::{self, Trust};
 use kontiki_client::{Client, https::HttpsConfig};
 use kontiki_host::files::{PUBLIC_FILE_MODE, SECRET_FILE_MODE, write_atomically};
 use kontiki_node::api_server::EncryptionConfigFile;
@@ -98,6 +102,14 @@ impl EnrolledServer {
             cacert: Some(pki.join("store-ca.crt")),
             identity: Some(certificates::paths(&pki, STORE)),
         }
+    }
+
+    /// The TLS configuration for a connection to another member's peer port.
+    pub(crate) fn store_tls_config(&self) -> Result<Arc<rustls::ClientConfig>> {
+        let pki = self.options.pki();
+        let identity = files::reloading_certificate(&certificates::paths(&pki, STORE))?;
+        let ca = files::read(&pki.join("store-ca.crt"))?;
+        tls::config(Trust::CaBundle(&ca), Some(identity)).map_err(anyhow::Error::msg)
     }
 
     pub(super) fn peer_address(&self) -> std::net::SocketAddr {

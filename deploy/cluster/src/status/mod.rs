@@ -5,6 +5,8 @@
 
 mod diagnosis;
 mod host;
+mod leases;
+mod load_balancers;
 mod objects;
 mod observe;
 mod report;

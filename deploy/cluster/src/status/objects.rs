@@ -8,6 +8,10 @@ use kontiki_api::node_volume::NodeVolume;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::{
+    leases::{Component, Leadership},
+    load_balancers::PendingService,
+};
 use crate::operator::NodeRecord;
 
 /// The objects read from the API. A list that could not be read is empty or `None`.
@@ -22,6 +26,9 @@ pub struct Objects {
     /// A status line for each of the autoscaler's node groups.
     pub node_groups: Vec<String>,
     pub autoscaler_problems: Vec<String>,
+    pub pending_services: Vec<PendingService>,
+    /// Lacks a component that is turned off, or whose Lease was not read.
+    pub components: Vec<(Component, Leadership)>,
 }
 
 #[derive(Default, Deserialize)]
@@ -59,6 +66,7 @@ pub struct Spec {
     pub unschedulable: bool,
     pub taints: Vec<Value>,
     pub node_name: String,
+    scheduler_name: String,
     pub volume_name: String,
     volumes: Vec<Volume>,
 }
@@ -105,6 +113,14 @@ struct ContainerState {
 /// How long a pod may wait for its sandbox, volumes and images before that counts as a failure.
 const CONTAINER_CREATION_TIMEOUT: jiff::SignedDuration = jiff::SignedDuration::from_mins(2);
 
+/// How long a pod may wait for the scheduler's decision, or outlive its grace period.
+const STUCK_TIMEOUT: jiff::SignedDuration = jiff::SignedDuration::from_mins(2);
+
+fn is_overdue(time: Option<&str>, now: Timestamp) -> bool {
+    let time = time.and_then(|time| time.parse::<Timestamp>().ok());
+    time.is_some_and(|time| now.duration_since(time) > STUCK_TIMEOUT)
+}
+
 fn format_reason(reason: &str, message: &str) -> String {
     if message.is_empty() { reason.to_owned() } else { format!("{reason}: {message}") }
 }
@@ -135,6 +151,31 @@ impl Object {
     /// condition.
     pub fn is_unreachable(&self) -> bool {
         self.condition(kontiki_controllers::failover::UNREACHABLE_CONDITION, "True").is_some()
+    }
+
+    /// Whether a node has stopped reporting, so that its pods' statuses are out of date.
+    pub fn is_silent(&self) -> bool {
+        self.condition("Ready", "Unknown").is_some() || self.is_unreachable()
+    }
+
+    /// Whether a pod waits for the default scheduler, which has neither bound nor rejected it.
+    pub fn awaits_scheduler(&self) -> bool {
+        self.spec.node_name.is_empty()
+            && self.spec.scheduler_name == "default-scheduler"
+            && !self.has_terminated()
+            && self.metadata.deletion_timestamp.is_none()
+            && self.condition("PodScheduled", "False").is_none()
+    }
+
+    pub fn is_scheduling_overdue(&self, now: Timestamp) -> bool {
+        self.awaits_scheduler() && is_overdue(self.metadata.creation_timestamp.as_deref(), now)
+    }
+
+    /// Whether the kubelet should have removed a pod. Its `deletionTimestamp` is the end of the
+    /// grace period.
+    pub fn is_termination_overdue(&self, now: Timestamp) -> bool {
+        self.metadata.finalizers.is_empty()
+            && is_overdue(self.metadata.deletion_timestamp.as_deref(), now)
     }
 
     /// Whether a pod must not run twice, so that it is replaced only after its node is confirmed to

@@ -5,23 +5,29 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result};
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use jiff::Timestamp;
 use kontiki_api::{
     node_volume::NodeVolume,
-    resources::{JOBS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, ResourceKey},
+    resources::{
+        DEPLOYMENTS, JOBS, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, ResourceKey,
+    },
 };
 use kontiki_client::{Client, ListParams};
-use serde::de::DeserializeOwned;
+use kontiki_host::lasting_failures::Failure;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 use super::{
     Report, diagnosis,
+    leases::{self, Component, Leadership},
+    load_balancers,
     objects::{Object, Objects},
 };
 use crate::{
     operator::members,
     protocol::{self, ClusterInfo, Member},
+    reachability::{PortState, View},
     records,
     status::HostStatus,
 };
@@ -31,6 +37,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for listing a large cluster's objects, once the API is known to respond.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an election may take.
+const ELECTION_DELAY: Duration = Duration::from_secs(2);
 
 /// A cluster to observe.
 pub struct Target<'a> {
@@ -52,10 +60,51 @@ pub struct Observation {
     pub host: Option<HostStatus>,
     /// Empty if the members could not be listed.
     pub members: Vec<Member>,
+    /// The servers' views of each other. Older servers have none.
+    pub(super) views: Vec<View>,
+    /// The lasting failures of a local cluster's supervisor.
+    pub supervisor_failures: Vec<Failure>,
     /// `None` if the Nodes could not be read.
     pub(super) objects: Option<Objects>,
     /// The resources that could not be read, each with its error.
     pub read_errors: Vec<(&'static str, String)>,
+}
+
+impl Observation {
+    /// Whether any server reports a problem that begins with `prefix`.
+    pub(super) fn has_server_problem(&self, prefix: &str) -> bool {
+        let statuses = self.members.iter().filter_map(|member| member.status.as_ref());
+        statuses.flat_map(|status| &status.problems).any(|problem| problem.starts_with(prefix))
+    }
+
+    /// Whether enough voters respond to elect a leader, and one of them has none that responds.
+    fn may_be_electing(&self) -> bool {
+        let voters = || self.members.iter().filter(|member| !member.is_learner);
+        let statuses = || voters().filter_map(|member| member.status.as_ref());
+        let leader = members::leader(&self.members).map(|leader| leader.id);
+        statuses().count() * 2 > voters().count()
+            && statuses().any(|status| leader.is_none() || status.leader != leader)
+    }
+
+    /// Whether a server has failed to connect to a member that has a status.
+    fn may_have_broken_path(&self) -> bool {
+        let has_status =
+            |id: u64| self.members.iter().any(|member| member.id == id && member.status.is_some());
+        self.views.iter().flat_map(|view| &view.peers).any(|peer| {
+            [peer.api_port, peer.store_port] != [PortState::Open; 2] && has_status(peer.id)
+        })
+    }
+
+    /// Gives each member without a status the one that it, or another server, has in a view.
+    fn complete_statuses(&mut self) {
+        for member in self.members.iter_mut().filter(|member| member.status.is_none()) {
+            let own = self.views.iter().find(|view| view.observer == member.id);
+            let peers = self.views.iter().flat_map(|view| &view.peers);
+            let relayed =
+                peers.filter(|peer| peer.id == member.id).find_map(|peer| peer.status.as_ref());
+            member.status = own.map(|view| &view.status).or(relayed).cloned();
+        }
+    }
 }
 
 /// Observes and diagnoses a cluster through its API.
@@ -85,7 +134,10 @@ pub async fn sample_api_state(client: &Client) -> Result<ApiState> {
     })
 }
 
-async fn with_timeout<T>(timeout: Duration, read: impl Future<Output = Result<T>>) -> Result<T> {
+pub(super) async fn with_timeout<T>(
+    timeout: Duration,
+    read: impl Future<Output = Result<T>>,
+) -> Result<T> {
     tokio::time::timeout(timeout, read).await.context("timed out")?
 }
 
@@ -108,10 +160,72 @@ fn status_code(error: &Error) -> Option<u16> {
     Some(error.downcast_ref::<kontiki_client::Error>()?.status()?.code)
 }
 
+/// Returns no views from a server that does not respond or lacks the route.
+async fn read_views(client: &Client, is_local: bool, timeout: Duration) -> Vec<View> {
+    let path = format!("{}?local={is_local}", protocol::REACHABILITY);
+    get(client, &path, timeout).await.unwrap_or_default()
+}
+
 pub async fn observe(target: &Target<'_>) -> Result<Observation> {
+    let (mut observed, mut client) = Box::pin(observe_servers(target)).await?;
+    if observed.may_be_electing() && !observed.may_have_broken_path() {
+        tokio::time::sleep(ELECTION_DELAY).await;
+        (observed, client) = Box::pin(observe_servers(target)).await?;
+    }
+    let may_have_quorum = if observed.members.is_empty() {
+        observed.url_error.is_none()
+    } else {
+        members::leader(&observed.members).is_some()
+    };
+    let mut read_errors = Vec::new();
+    let objects = async {
+        if may_have_quorum {
+            Box::pin(read_objects(&client, &observed, &mut read_errors)).await
+        } else {
+            None
+        }
+    };
+    let (objects, views) = Box::pin(join(objects, query_missing_views(target, &observed))).await;
+    observed.objects = objects;
+    observed.read_errors.extend(read_errors);
+    observed.views.extend(views);
+    observed.complete_statuses();
+    // Probe again, because a server may have started between a probe and the read of its status.
+    if observed.may_have_broken_path() {
+        let mut views = read_views(&client, false, REQUEST_TIMEOUT).await;
+        observed.views.retain(|old| views.iter().all(|new| new.observer != old.observer));
+        views.append(&mut observed.views);
+        observed.views = views;
+    }
+    Ok(observed)
+}
+
+/// Queries the voters that no other server reaches, which may still be reachable from here.
+async fn query_missing_views(target: &Target<'_>, observed: &Observation) -> Vec<View> {
+    let has_view = |member: &Member| observed.views.iter().any(|view| view.observer == member.id);
+    let missing = observed.members.iter().filter(|member| {
+        !member.is_learner && !has_view(member) && members::state(member) != "follower"
+    });
+    let query = |url: String| async move {
+        let client = (target.connect)(&url).ok()?;
+        // Do not wait for the probes of a machine that is off.
+        get::<ClusterInfo>(&client, protocol::INFO, PROBE_TIMEOUT).await.ok()?;
+        Some(read_views(&client, true, REQUEST_TIMEOUT).await)
+    };
+    let views = join_all(missing.map(|member| query(member.url.clone()))).await;
+    views.into_iter().flatten().flatten().collect()
+}
+
+/// Reads the members and their views. Also returns the client to use for further requests.
+async fn observe_servers(target: &Target<'_>) -> Result<(Observation, Client)> {
     let mut observed = Observation { url: target.url.clone(), ..Observation::default() };
     let mut client = (target.connect)(&target.url)?;
-    match get(&client, protocol::MEMBERS, REQUEST_TIMEOUT).await {
+    let (members, views) = tokio::join!(
+        get(&client, protocol::MEMBERS, REQUEST_TIMEOUT),
+        read_views(&client, false, REQUEST_TIMEOUT),
+    );
+    observed.views = views;
+    match members {
         Ok(members) => observed.members = members,
         Err(error) if status_code(&error).is_none() => {
             observed.url_error = Some(format!("{error:#}"));
@@ -127,23 +241,17 @@ pub async fn observe(target: &Target<'_>) -> Result<Observation> {
         }
         Err(error) => observed.read_errors.push(("servers", format!("{error:#}"))),
     }
-    if members::leader(&observed.members).is_none() && observed.read_errors.is_empty() {
-        client = query_each_server(target, &mut observed.members).await.unwrap_or(client);
+    if members::leader(&observed.members).is_none()
+        && observed.read_errors.is_empty()
+        && let Some(best) = query_each_server(target, &mut observed.members).await
+    {
+        client = best;
+        if observed.views.is_empty() {
+            observed.views = read_views(&client, false, REQUEST_TIMEOUT).await;
+        }
     }
-    let may_have_quorum = if observed.members.is_empty() {
-        observed.url_error.is_none()
-    } else {
-        members::leader(&observed.members).is_some()
-    };
-    if may_have_quorum {
-        observed.objects = Box::pin(read_objects(
-            &client,
-            !observed.members.is_empty(),
-            &mut observed.read_errors,
-        ))
-        .await;
-    }
-    Ok(observed)
+    observed.complete_statuses();
+    Ok((observed, client))
 }
 
 /// Merges the member lists of all servers, which may be partitioned. Returns a client of the server
@@ -181,16 +289,17 @@ async fn query_each_server(target: &Target<'_>, members: &mut Vec<Member>) -> Op
 
 async fn read_objects(
     client: &Client,
-    has_records: bool,
+    observed: &Observation,
     read_errors: &mut Vec<(&'static str, String)>,
 ) -> Option<Objects> {
+    let has_records = !observed.members.is_empty();
     let mut record_error =
         |resource: &'static str, error: Error| read_errors.push((resource, format!("{error:#}")));
     let nodes = list(client, NODES, REQUEST_TIMEOUT * 2)
         .await
         .map_err(|error| record_error("nodes", error))
         .ok()?;
-    let (pods, jobs, claims, volumes, records, autoscaler) = tokio::join!(
+    let (pods, jobs, claims, volumes, records, autoscaler, pending_services) = tokio::join!(
         list(client, PODS, LIST_TIMEOUT),
         list(client, JOBS, LIST_TIMEOUT),
         list(client, PERSISTENT_VOLUME_CLAIMS, LIST_TIMEOUT),
@@ -199,6 +308,7 @@ async fn read_objects(
             if has_records { records::list(client).await.map(Some) } else { Ok(None) }
         }),
         with_timeout(LIST_TIMEOUT, kontiki_autoscaler::status(client)),
+        with_timeout(LIST_TIMEOUT, load_balancers::observe(client)),
     );
     let pods = pods.map_err(|error| record_error("pods", error)).ok();
     let jobs = jobs.map_err(|error| record_error("Jobs", error)).unwrap_or_default();
@@ -212,5 +322,48 @@ async fn read_objects(
     let records = records.map_err(|error| record_error("certificates", error)).unwrap_or_default();
     let kontiki_autoscaler::Summary { groups: node_groups, problems: autoscaler_problems } =
         autoscaler.map_err(|error| record_error("node groups", error)).unwrap_or_default();
-    Some(Objects { nodes, pods, jobs, claims, volumes, records, node_groups, autoscaler_problems })
+    let pending_services =
+        pending_services.map_err(|error| record_error("Services", error)).unwrap_or_default();
+    let mut objects = Objects {
+        nodes,
+        pods,
+        jobs,
+        claims,
+        volumes,
+        records,
+        node_groups,
+        autoscaler_problems,
+        pending_services,
+        components: Vec::new(),
+    };
+    // A full store rejects the renewals of all Leases.
+    if !observed.has_server_problem(protocol::STORE_FULL) {
+        let components = [Component::Scheduler, Component::Controllers]
+            .map(|component| read_component(client, component, observed, &objects));
+        let components: Result<Vec<_>> = join_all(components).await.into_iter().collect();
+        let components = components.map_err(|error| record_error("Leases", error));
+        objects.components = components.into_iter().flatten().flatten().collect();
+    }
+    Some(objects)
+}
+
+/// A component that no server runs and that has never had a Lease is off on purpose, unless work
+/// waits for it.
+async fn read_component(
+    client: &Client,
+    component: Component,
+    observed: &Observation,
+    objects: &Objects,
+) -> Result<Option<(Component, Leadership)>> {
+    let is_built_in = observed.members.iter().any(|member| component.is_built_into(member));
+    let is_needed = match component {
+        _ if is_built_in => true,
+        Component::Scheduler => objects.pods.iter().flatten().any(Object::awaits_scheduler),
+        Component::Controllers if !objects.nodes.is_empty() || !objects.jobs.is_empty() => true,
+        Component::Controllers => {
+            !list::<IgnoredAny>(client, DEPLOYMENTS, LIST_TIMEOUT).await?.is_empty()
+        }
+    };
+    let leadership = leases::observe(client, component, is_needed).await?;
+    Ok(leadership.map(|leadership| (component, leadership)))
 }

@@ -123,6 +123,7 @@ impl FromIterator<bool> for ReadyCount {
     }
 }
 
+/// Pods on a machine that is off or unreachable are in neither count.
 #[derive(Debug, Serialize)]
 pub struct PodCounts {
     pub running: usize,

@@ -11,6 +11,7 @@ use kontiki_api::{
 };
 use kontiki_client::{Client, Patch};
 pub use kontiki_controllers::node_lifecycle::health::DATA_DISK_FAILED;
+use kontiki_host::lasting_failures::{self, Scope};
 use kontiki_kubelet::{health::NodeHealth, network::routes};
 use kontiki_proxy::{
     endpoints::Family,
@@ -31,14 +32,17 @@ pub const POD_NETWORK: &str = "PodNetworkFailing";
 pub const DETECTOR: &str = "FailureDetectorFailing";
 pub const RESETS: &str = "ConnectionResetsFailing";
 pub const APPARMOR: &str = "AppArmorUnavailable";
+/// Has a line for each of the agent's [`lasting_failures`].
+pub const AGENT: &str = "AgentFailing";
 pub const REVOCATIONS: &str = "RevocationsNotSaved";
 pub const INGRESS: &str = "IngressFailing";
 pub const LOAD_BALANCER: &str = "LoadBalancerAddressUnavailable";
-const CONDITION_TYPES: [&str; 14] = [
+const CONDITION_TYPES: [&str; 15] = [
     DATA_DISK_FAILED,
     LOAD_BALANCER,
     INGRESS,
     APPARMOR,
+    AGENT,
     DETECTOR,
     RESETS,
     POD_NETWORK,
@@ -170,8 +174,15 @@ impl Reporter {
             .chain(disk)
             .chain(apparmor)
             .map(|(type_, error)| (type_, truncate_message(&error)))
+            .chain(describe_lasting_failures().map(|lines| (AGENT, lines)))
             .collect()
     }
+}
+
+fn describe_lasting_failures() -> Option<String> {
+    let failures = lasting_failures::list(&[Scope::Agent, Scope::Process]);
+    let lines: Vec<String> = failures.iter().map(ToString::to_string).collect();
+    (!lines.is_empty()).then(|| lines.join("\n"))
 }
 
 fn truncate_message(error: &str) -> String {

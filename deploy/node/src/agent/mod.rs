@@ -23,6 +23,7 @@ use kontiki_client::{
     events::Recorder,
     https::{HttpsConfig, HttpsTransport},
 };
+use kontiki_host::lasting_failures::Scope;
 use kontiki_kubelet::{
     blocking::in_own_task,
     cgroups::{Hierarchies, capacity},
@@ -94,6 +95,7 @@ pub async fn run_with(
     cancel: CancellationToken,
     machine_shutdown: CancellationToken,
 ) -> Result<()> {
+    let _failures = Scope::Agent.clear_on_drop();
     let certificate = files::reloading_certificate(&options.certificate)?;
     let credential_files = vec![options.certificate.0.clone(), options.ca.clone()];
     let configuration = kubelet_configuration(&options)?;

@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 use kontiki_client::events::Recorder;
+use kontiki_host::lasting_failures::{Operation, Scope};
 use kontiki_kubelet::{
     cgroups::{CgroupDriver, Hierarchies},
     configuration::Configuration,
@@ -168,10 +169,17 @@ pub(super) async fn start(
     Ok(Runtime::new(cri::Cri::start(options).await))
 }
 
+const PROTECT_LOOPBACK: Operation = Operation::new(
+    Scope::Agent,
+    "close the node's loopback addresses to pods with a hostPort",
+    "fix the cause, then restart the agent",
+);
+
 async fn protect_loopback(load_balancers: Option<LoopbackRange>) {
     if let Ok(Err(error)) =
         tokio::task::spawn_blocking(move || host_ports::protect_loopback(load_balancers)).await
     {
+        PROTECT_LOOPBACK.fail("", &error);
         tracing::warn!(
             error = format!("{error:#}"),
             "cannot close the node's loopback addresses to pods with a hostPort"

@@ -13,13 +13,14 @@ use kontiki_controllers::{
     node_lifecycle::EvictionRates,
     vertical_autoscaler,
 };
-use kontiki_host::reload::Reloading;
+use kontiki_host::{lasting_failures::Scope, reload::Reloading};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     client,
     files::{CertKeyPaths, read_text, reloading_ca},
+    lease_report,
 };
 
 /// Port of kube-controller-manager.
@@ -151,6 +152,13 @@ impl Components {
                 return;
             }
             if let Some(controllers) = controllers {
+                let report = lease_report::run(
+                    controllers.client.clone(),
+                    lease_report::CONTROLLERS_LEASE,
+                    controllers.identity.clone(),
+                    &[Scope::Controllers],
+                );
+                tokio::spawn(cancel.clone().run_until_cancelled_owned(report));
                 tokio::spawn(kontiki_controllers::run(controllers, cancel.clone()));
             }
             if let Some(scheduler) = scheduler {

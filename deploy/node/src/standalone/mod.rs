@@ -18,7 +18,7 @@ use anyhow::{Context, Result, bail};
 use futures::future::BoxFuture;
 use kontiki_api::resources::LEASES;
 use kontiki_client::Client;
-use kontiki_host::reload::Reloading;
+use kontiki_host::{lasting_failures::Scope, reload::Reloading};
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,7 @@ use crate::{
     client,
     files::reloading_ca,
     kubeconfig::CurrentContext,
+    lease_report,
     server::components::{self, ControllerOptions},
 };
 
@@ -46,8 +47,9 @@ pub struct Options {
 
 /// Runs the scheduler until `cancel`, and then releases its Lease.
 pub async fn run_scheduler(options: Options, cancel: CancellationToken) -> Result<()> {
-    let component = StandaloneComponent::open(&options.kubeconfig, "kube-scheduler")?;
-    let scheduler = kontiki_scheduler::Options::new(component.client.clone(), identity()?);
+    let component = StandaloneComponent::open(&options.kubeconfig, lease_report::SCHEDULER_LEASE)?;
+    let scheduler =
+        kontiki_scheduler::Options::new(component.client.clone(), component.identity.clone());
     let work = kontiki_scheduler::run(scheduler, cancel.clone());
     component
         .run(
@@ -67,11 +69,13 @@ pub async fn run_controllers(
     root_ca: Option<&Path>,
     cancel: CancellationToken,
 ) -> Result<()> {
-    let component = StandaloneComponent::open(&options.kubeconfig, "kube-controller-manager")?;
+    let component =
+        StandaloneComponent::open(&options.kubeconfig, lease_report::CONTROLLERS_LEASE)?;
     let root_ca =
         root_ca.map_or_else(|| kubeconfig_ca(options.kubeconfig.clone()), reloading_ca)?;
-    let controllers =
-        controllers.prepare(root_ca)?.into_options(component.client.clone(), identity()?);
+    let controllers = controllers
+        .prepare(root_ca)?
+        .into_options(component.client.clone(), component.identity.clone());
     let work = kontiki_controllers::run(controllers, cancel.clone());
     component
         .run(
@@ -98,6 +102,8 @@ fn identity() -> Result<String> {
 struct StandaloneComponent {
     /// The Kubernetes component name, also used as the Lease name.
     name: &'static str,
+    /// The `holderIdentity` of this process.
+    identity: String,
     connection: Arc<Connection>,
     client: Client,
 }
@@ -107,6 +113,7 @@ impl StandaloneComponent {
         let connection = Arc::new(Connection::open(kubeconfig)?);
         Ok(Self {
             name,
+            identity: identity()?,
             client: Client::new(Arc::<Connection>::clone(&connection), &client::user_agent(name)),
             connection,
         })
@@ -129,7 +136,11 @@ impl StandaloneComponent {
         if cancel.run_until_cancelled(self.wait_for_api()).await.transpose()?.is_some() {
             tracing::info!(lease = self.name, "connected to the API server; waiting for the Lease");
             crate::systemd::notify_ready();
-            work.await;
+            let scopes = [Scope::Controllers, Scope::Process];
+            tokio::select! {
+                () = work => {}
+                () = lease_report::run(self.client, self.name, self.identity, &scopes) => {}
+            }
         }
         Ok(())
     }

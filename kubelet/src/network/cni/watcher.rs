@@ -19,7 +19,7 @@ use super::{
     plugin::{self, Invocation},
     runtime_config::IP_RANGES,
 };
-use crate::network::addresses::PodCidr;
+use crate::{lasting_failures, network::addresses::PodCidr};
 
 const POLL_PERIOD: Duration = Duration::from_secs(1);
 /// Interval between STATUS calls, and the upper bound of each call's timeout.
@@ -64,6 +64,7 @@ impl Watcher {
         if options.is_chained
             && let Err(error) = built_in::publish(&options.conf_dir)
         {
+            lasting_failures::CHAINED_NETWORK.fail("", &error);
             tracing::warn!(
                 error = format!("{error:#}"),
                 "cannot publish the pod network for chained CNI plugins"
@@ -209,6 +210,7 @@ fn filter_bridges() {
             } else {
                 error.to_string()
             };
+            lasting_failures::BRIDGE_FILTER.fail("", &error);
             tracing::warn!(
                 sysctl,
                 error,

@@ -7,7 +7,10 @@ use std::{
 };
 
 use super::{Embedded, RESYNC_PERIOD, blocking};
-use crate::network::{pod, route_table};
+use crate::{
+    lasting_failures,
+    network::{pod, route_table},
+};
 
 /// Interval between checks for missing routes. All routes are also reapplied every `RESYNC_PERIOD`.
 const CHECK_PERIOD: Duration = Duration::from_secs(2);
@@ -51,7 +54,9 @@ impl Embedded {
                 }
                 Ok(is_needed)
             });
-            match restored.await {
+            let restored = restored.await;
+            lasting_failures::POD_ROUTES.record("", &restored);
+            match restored {
                 Ok(true) => {
                     last_applied = Some(Instant::now());
                     last_error.clear();

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     cgroups::table,
+    lasting_failures,
     network::{host_ports, pod},
     runtime::{RuntimeError, SandboxConfig},
 };
@@ -223,12 +224,16 @@ impl Embedded {
                     Ok(false)
                 )
             {
-                match self.sync_host_ports(None).await {
+                let restored = self.sync_host_ports(None).await;
+                lasting_failures::HOST_PORTS.record("", &restored);
+                match restored {
                     Ok(()) => tracing::info!(
                         "restored the hostPort rules, which were missing or outdated"
                     ),
                     Err(error) => tracing::warn!(%error, "cannot restore the hostPort rules"),
                 }
+            } else {
+                lasting_failures::HOST_PORTS.resolve("");
             }
             may_be_stale = tokio::select! {
                 Ok(()) = flushes.changed() => true,
@@ -402,7 +407,11 @@ impl Embedded {
                     Ok(()) => continue,
                     // Cleanup is retried later, at the latest when the pod is removed.
                     Err(error) => {
-                        tracing::warn!(sandbox = record.id, %error, "cannot clean up a sandbox yet");
+                        tracing::warn!(
+                            sandbox = record.id,
+                            %error,
+                            "cannot clean up a sandbox yet",
+                        );
                     }
                 }
             }

@@ -3,9 +3,12 @@
 //! Each root cause is reported once. Causes are checked before their symptoms, and later checks
 //! skip machines that are known to be down.
 
+mod components;
 mod divergence;
 mod failed_disks;
+mod load_balancers;
 mod nodes;
+mod reachability;
 mod servers;
 #[cfg(test)]
 mod tests;
@@ -22,7 +25,7 @@ use super::{
 };
 use crate::{
     operator::{NodeRecord, members},
-    status::HostStatus,
+    status::{HostStatus, ProcessState},
 };
 
 /// Maximum number of names listed in one message; the rest are only counted.
@@ -33,10 +36,17 @@ struct Diagnosis<'a> {
     problems: Vec<Problem>,
     /// The machines whose failure has been reported.
     down: BTreeSet<&'a str>,
+    /// The pairs of servers whose path has been reported, in both orders.
+    broken_paths: BTreeSet<(&'a str, &'a str)>,
 }
 
 pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
-    let mut diagnosis = Diagnosis { observed, problems: Vec::new(), down: BTreeSet::new() };
+    let mut diagnosis = Diagnosis {
+        observed,
+        problems: Vec::new(),
+        down: BTreeSet::new(),
+        broken_paths: BTreeSet::new(),
+    };
     if let Some(HostStatus { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
         diagnosis.add(
             "Stopped",
@@ -48,8 +58,10 @@ pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
     diagnosis.check_divergence();
     diagnosis.check_failed_disks();
     diagnosis.check_servers();
+    diagnosis.check_components();
     diagnosis.check_nodes(now);
     diagnosis.check_workloads(now);
+    diagnosis.check_load_balancers(now);
     let health = match (diagnosis.problems.is_empty(), observed.read_errors.is_empty()) {
         (true, true) => Health::Healthy,
         (true, false) => Health::Unknown,
@@ -99,6 +111,20 @@ impl Observation {
 
     fn pods(&self) -> &[Object] {
         self.objects.as_ref().and_then(|objects| objects.pods.as_deref()).unwrap_or_default()
+    }
+
+    /// The pods whose status is current: those without a node, and those on a live machine.
+    fn live_pods(&self) -> impl Iterator<Item = &Object> {
+        let reporting = self.nodes().iter().filter(|node| !node.is_silent());
+        let mut live: BTreeSet<&str> = reporting.map(|node| &*node.metadata.name).collect();
+        for node in self.host.iter().flat_map(|host| &host.nodes) {
+            if node.process != ProcessState::Running {
+                live.remove(node.name.as_str());
+            }
+        }
+        self.pods().iter().filter(move |pod| {
+            pod.spec.node_name.is_empty() || live.contains(pod.spec.node_name.as_str())
+        })
     }
 
     /// The records of the machines that are members or have a Node.
@@ -161,9 +187,9 @@ fn summarize(
         servers: (servers.total > 0).then_some(servers),
         members,
         nodes: objects.map(|_| nodes),
-        pods: objects.and_then(|objects| objects.pods.as_ref()).map(|pods| PodCounts {
-            running: pods.iter().filter(|pod| pod.status.phase == "Running").count(),
-            failing: pods.iter().filter_map(|pod| pod.pod_failure(now)).count(),
+        pods: objects.and_then(|objects| objects.pods.as_ref()).map(|_| PodCounts {
+            running: observed.live_pods().filter(|pod| pod.status.phase == "Running").count(),
+            failing: observed.live_pods().filter_map(|pod| pod.pod_failure(now)).count(),
         }),
         node_groups: objects.map(|objects| objects.node_groups.clone()).unwrap_or_default(),
         first_expiry: observed.records().into_iter().flatten().filter_map(expiry).min(),

@@ -116,6 +116,7 @@ impl<'a> Diagnosis<'a> {
         let nodes: Vec<&Object> = self.observed.nodes().iter().filter(is_up).collect();
         self.check_disks(&nodes);
         self.check_pod_network(&nodes);
+        self.check_agents(&nodes);
         let unrecorded = self.check_certificates(&nodes, now);
         for ProblemCondition { kind, description, remedy } in CONDITIONS {
             let mut by_message = BTreeMap::<&str, Vec<&str>>::new();
@@ -220,7 +221,10 @@ impl<'a> Diagnosis<'a> {
                 host.name,
                 self.log_command(name)
             ),
-            None => format!("start it, or if it is off for good, run `kontiki {removal} {name}`"),
+            None => format!(
+                "start it or repair its network, or if it is off for good, run `kontiki {removal} \
+                 {name}`"
+            ),
         }
     }
 
@@ -307,6 +311,11 @@ impl<'a> Diagnosis<'a> {
             }
         }
         by_message.retain(|message, _| match message.split(' ').collect::<Vec<_>>()[..] {
+            ["between", first, "and", second, ..]
+                if self.broken_paths.contains(&(first, second)) =>
+            {
+                false
+            }
             ["between", first, "and", second, ..] => [first, second]
                 .iter()
                 .all(|end| nodes.iter().any(|node| node.metadata.name == *end)),
@@ -319,6 +328,12 @@ impl<'a> Diagnosis<'a> {
             } else {
                 format!(" on {}", abbreviate(&names))
             };
+            // The probes cannot tell a firewall from another program's route.
+            let route_hint = if cause.ends_with("no packet passes") {
+                "; `ip route` on both must lead to the other's pod CIDR"
+            } else {
+                ""
+            };
             let message = format!("the pod network fails{location}: {cause}");
             let objects = names
                 .iter()
@@ -327,7 +342,7 @@ impl<'a> Diagnosis<'a> {
             super::Problem {
                 kind: conditions::POD_NETWORK,
                 message,
-                remedy: remedy.replace("NODE", names[0]),
+                remedy: remedy.replace("NODE", names[0]) + route_hint,
                 objects,
             }
         };

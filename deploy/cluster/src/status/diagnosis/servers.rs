@@ -17,6 +17,11 @@ impl<'a> Diagnosis<'a> {
             Some(host) => self.check_processes(host),
             None => self.check_quorum(),
         }
+        self.check_clocks();
+        self.check_paths();
+        if let Some(host) = &observed.host {
+            self.check_api_readiness(host);
+        }
         for member in observed.members.iter().filter(|member| !member.is_learner) {
             if !self.down.contains(member.name.as_str()) {
                 self.check_member(member);
@@ -51,17 +56,30 @@ impl<'a> Diagnosis<'a> {
             .filter_map(|member| Some((member.status.as_ref()?.revision, &member.name)))
             .max();
         match (newest, &observed.url_error) {
+            (Some(_), _)
+                if members::leader(&observed.members).is_none()
+                    && observed.has_repairable_majority() =>
+            {
+                let remedy = "no server needs to be replaced, so fix the servers' other problems; \
+                              if there are none, see their logs";
+                self.add("NoQuorum", "the store has no leader", remedy);
+            }
             (Some((revision, name)), _) if members::leader(&observed.members).is_none() => {
                 let remedy = format!(
-                    "start a majority of the servers; if they are lost, stop all that remain and \
-                     run `kontiki server --cluster-reset` on {name}, which has the highest \
-                     revision of those that respond ({revision})"
+                    "start a majority of the servers, or repair their network; if they are lost, \
+                     stop all that remain and run `kontiki server --cluster-reset` on {name}, \
+                     which has the highest revision of those that respond ({revision})"
                 );
                 self.add("NoQuorum", "the store has no leader", remedy);
             }
             (None, Some(error)) => {
+                let cause = if error.to_lowercase().contains("certificate") {
+                    "compare `date` here and on the server, and check the kubeconfig's certificates"
+                } else {
+                    "start the servers"
+                };
                 let remedy =
-                    "start the servers, or ask another one with `kontiki status --server ADDRESS`";
+                    format!("{cause}, or ask another one with `kontiki status --server ADDRESS`");
                 self.add("NoServer", format!("no known server is available: {error}"), remedy);
             }
             _ => {}
@@ -101,11 +119,18 @@ impl<'a> Diagnosis<'a> {
             };
             self.add_machine_down("NodeDown", name, &format!("{name} {state}"), remedy);
         }
-        for server in host.servers().filter(|server| {
-            server.process == ProcessState::Running && !server.api_ready && running >= needed
-        }) {
+    }
+
+    /// Reports a local cluster's running servers that are not ready, if a majority is running.
+    fn check_api_readiness(&mut self, host: &'a HostStatus) {
+        let running = || host.servers().filter(|server| server.process == ProcessState::Running);
+        if running().count() * 2 <= host.servers().count() {
+            return;
+        }
+        let up_command = format!("`kontiki up --name {}`", host.name);
+        for server in running().filter(|server| !server.api_ready) {
             let name = server.name.as_str();
-            if self.down.contains(name) {
+            if self.down.contains(name) || self.has_broken_path(name) {
                 continue;
             }
             if !server.cannot_decrypt {
@@ -129,31 +154,30 @@ impl<'a> Diagnosis<'a> {
         let name = member.name.as_str();
         let has_quorum = members::leader(all_members).is_some();
         let Some(status) = &member.status else {
-            // A member cannot be removed without a quorum.
-            let remedy = if has_quorum {
-                self.recovery_remedy(name, "member remove")
-            } else {
-                "start it, or repair its network".to_owned()
-            };
-            return self.add_machine_down(
-                "ServerDown",
-                name,
-                &format!("server {name} is unreachable"),
-                remedy,
-            );
+            if !self.has_broken_path(name) {
+                self.add_unresponsive_server(member);
+            }
+            return;
         };
         let log = self.log_command(name);
         // Report task failures only if the server has a leader. Without a leader, every task that
         // needs the store fails.
         for problem in status.problems.iter().filter(|_| has_quorum && status.leader.is_some()) {
+            if self.is_disk_symptom(name, problem) {
+                continue;
+            }
             let fallback = format!("see {log}");
             let (message, remedy) = problem.rsplit_once("; ").unwrap_or((problem, &fallback));
             self.add("Server", format!("server {name}: {message}"), remedy)
                 .add_objects("nodes", [name]);
         }
+        let Some(leader) = members::leader(all_members).filter(|_| !self.has_broken_path(name))
+        else {
+            return;
+        };
         let lag_description = match members::lag(member, all_members) {
-            _ if has_quorum && status.leader.is_none() => {
-                "has no contact with the leader".to_owned()
+            _ if status.leader.is_none() => {
+                format!("has no contact with the leader, {}", leader.name)
             }
             Some(lag) if lag > LAG_MAX => format!("is {lag} revisions behind the leader"),
             _ => return,

@@ -1,5 +1,8 @@
 //! Table tests of the diagnosis. chaos-tests injects the problems into real clusters.
 
+mod components;
+mod reachability;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -14,7 +17,7 @@ fn healthy() -> Observation {
         id,
         name: format!("s{id}"),
         peer: ([192, 0, 2, 1], 2380).into(),
-        url: String::new(),
+        url: "https://192.0.2.1:6443".to_owned(),
         is_learner: false,
         status: Some(ServerStatus { leader: Some(1), revision: 5000, ..ServerStatus::default() }),
     };
@@ -35,6 +38,16 @@ fn node(name: &str, conditions: &[&str]) -> Object {
         json!({"metadata": {"name": name}, "status": {"conditions": conditions}}),
     )
     .unwrap()
+}
+
+/// A Ready node with a further condition.
+fn node_with(name: &str, type_: &str, message: &str) -> Object {
+    let conditions = json!([
+        {"type": "Ready", "status": "True"},
+        {"type": type_, "status": "True", "message": message},
+    ]);
+    let node = json!({"metadata": {"name": name}, "status": {"conditions": conditions}});
+    serde_json::from_value(node).unwrap()
 }
 
 fn object(is_controlled: bool, created: &str, status: Value) -> Object {
@@ -169,12 +182,17 @@ fn dead_machine_is_reported_as_a_single_problem() {
 #[test]
 fn reset_is_recommended_on_the_server_with_the_highest_revision() {
     let split = |observed: &mut Observation, _: &mut Objects| {
-        for (member, revision) in observed.members.iter_mut().zip([Some(8), Some(7), None]) {
+        let fourth = Member { id: 4, name: "s4".to_owned(), ..observed.members[0].clone() };
+        observed.members.push(fourth);
+        for (member, revision) in observed.members.iter_mut().zip([Some(8), Some(7), None, None]) {
             member.status =
                 revision.map(|revision| ServerStatus { revision, ..ServerStatus::default() });
         }
     };
-    check(split, &["--cluster-reset` on s1", "server s3 is unreachable"]);
+    check(
+        split,
+        &["--cluster-reset` on s1", "server s3 is unreachable", "server s4 is unreachable"],
+    );
 }
 
 #[test]

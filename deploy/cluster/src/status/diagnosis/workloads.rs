@@ -6,7 +6,11 @@ use jiff::Timestamp;
 use kontiki_api::node_volume::LOST_CONDITION;
 
 use super::{Diagnosis, NAMES_MAX, Object};
-use crate::status::{ObjectRef, Problem, objects::Objects};
+use crate::status::{
+    ObjectRef, Problem,
+    leases::{Component, Leadership},
+    objects::Objects,
+};
 
 const CLAIMS: &str = "persistentvolumeclaims";
 
@@ -16,8 +20,13 @@ impl<'a> Diagnosis<'a> {
         let lost_claims = self.check_volumes(objects);
         let nodes: BTreeSet<&String> =
             objects.nodes.iter().map(|node| &node.metadata.name).collect();
+        let lacks_scheduler = !objects
+            .components
+            .iter()
+            .any(|entry| matches!(entry, (Component::Scheduler, Leadership::Active { .. })));
         let is_explained = |pod: &Object| {
             self.down.contains(&*pod.spec.node_name)
+                || lacks_scheduler && pod.awaits_scheduler()
                 || lost_claims.iter().any(|claim| pod.uses_claim(claim))
         };
         let pods = self
@@ -137,8 +146,20 @@ fn pod_problem(pod: &Object, nodes: &BTreeSet<&String>, now: Timestamp) -> Optio
             format!("wait a minute, or run `kontiki delete pod {} --force`", pod.cli_arguments());
         return Some(Problem { kind: "PodStuck", message, remedy, objects: objects() });
     }
-    let cause = pod.pod_failure(now)?;
     let arguments = pod.cli_arguments();
+    let stuck = |state: &str, log: &str| Problem {
+        kind: "PodStuck",
+        message: format!("pod {} {state}", pod.key()),
+        remedy: format!("`kontiki describe pod {arguments}` and the log of {log} show why"),
+        objects: objects(),
+    };
+    if pod.is_scheduling_overdue(now) {
+        return Some(stuck("has been neither scheduled nor rejected", "the scheduler"));
+    }
+    if pod.is_termination_overdue(now) && nodes.contains(node) {
+        return Some(stuck("is still terminating after its grace period", node));
+    }
+    let cause = pod.pod_failure(now)?;
     let cleanup = if pod.has_terminated() {
         format!(", and `kontiki delete pod {arguments}` removes it")
     } else {

@@ -27,7 +27,7 @@ use nix::sys::socket::{
 use tokio::{sync::Semaphore, task::JoinSet};
 
 use super::{destination::Networks, limits::Limits, link_sockets::LinkSockets};
-use crate::{link, spec::IpFamily};
+use crate::{lasting_failures, link, spec::IpFamily};
 
 /// Interval at which `br_netfilter` is disabled again: loading the module enables it in every
 /// namespace.
@@ -71,6 +71,7 @@ pub async fn start(
         loop {
             tokio::time::sleep(BRIDGE_NETFILTER_INTERVAL).await;
             if let Err(error) = sockets.run(rules::disable_bridge_netfilter).await {
+                lasting_failures::UDP_EGRESS.fail("", &error);
                 return tracing::error!("pods cannot send UDP to the host's network: {error}");
             }
         }
