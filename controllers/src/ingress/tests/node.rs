@@ -148,6 +148,8 @@ impl Node {
             reserved: ReservedPorts::default(),
             ports: Some(Arc::clone(&self.ledger)),
             unreachable: Arc::default(),
+            vip: None,
+            pool: Arc::default(),
         };
         self.rules = State::new("ip kontiki");
         for ((key, service), index) in services.iter().zip(1..) {
