@@ -32,8 +32,9 @@ pub use self::{
 use crate::model::{ConditionStatus, truncate_to_seconds};
 
 /// The reason of the condition and of the event of a Service that does not get a port.
-pub const PORT_IN_USE: &str = "PortInUse";
+const PORT_IN_USE: &str = "PortInUse";
 const PORT_ERROR: &str = "kontiki.io/PortInUse";
+const NO_POOL_MESSAGE: &str = "loadBalancerIP has no effect without --load-balancer-pool";
 const SERVED_MESSAGE: &str = "served on the nodes' addresses";
 /// Maximum number of nodes whose addresses are published, which bounds the size of a Service in a
 /// large cluster.
@@ -65,7 +66,8 @@ pub struct Vip<'a> {
 /// The status that a Service should have.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// `warning` names a port that the Service does not get, or not on every node.
+    /// `warning` names a port that the Service does not get, or not on every node, or else a
+    /// `loadBalancerIP` that it does not get.
     Assigned {
         ingress: Vec<Ingress>,
         warning: Option<String>,
@@ -84,6 +86,12 @@ impl Outcome {
             Self::Conflict(message) => Some(message),
             Self::Released => None,
         }
+    }
+
+    /// The reason of the Service's event.
+    #[must_use]
+    pub fn warning_reason(&self) -> &'static str {
+        if self.warning() == Some(NO_POOL_MESSAGE) { "NoLoadBalancerPool" } else { PORT_IN_USE }
     }
 
     /// A strategic merge patch of the status.
@@ -366,6 +374,10 @@ impl<'a> PortAllocator<'a> {
             .chain(addresses)
             .map(|address| Ingress { ip: address.to_string(), ports: Vec::new() })
             .collect();
+        let lacks_requested_address = service
+            .requested_address()
+            .is_some_and(|requested| ingress.iter().all(|entry| entry.ip != requested));
+        let warning = warning.or_else(|| lacks_requested_address.then(|| NO_POOL_MESSAGE.into()));
         if ingress.is_empty() && is_served {
             // The record must outlast a time without ready nodes.
             ingress.push(Ingress::default());

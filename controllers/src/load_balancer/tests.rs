@@ -126,6 +126,19 @@ fn services_get_ready_node_addresses_unless_their_port_conflicts() {
 }
 
 #[test]
+fn load_balancer_ip_without_a_pool_is_served_with_a_warning() {
+    let mut cluster = Cluster::new();
+    cluster.put("a/other", &[80])["spec"]["loadBalancerIP"] = "192.0.2.200".into();
+    cluster.put("a/node", &[81])["spec"]["loadBalancerIP"] = "192.0.2.1".into();
+    let expected = [
+        "a/other 192.0.2.1 80/TCP (loadBalancerIP has no effect without --load-balancer-pool)",
+        "a/node 192.0.2.1 81/TCP",
+    ];
+    assert_eq!(cluster.sync(), expected);
+    assert!(cluster.sync().is_empty());
+}
+
+#[test]
 fn edited_older_service_keeps_its_ports_and_gets_no_other_services() {
     let mut cluster = Cluster::new();
     cluster.put("a/older", &[81]);

@@ -17,7 +17,7 @@ use kontiki_client::{
     reflector::{Reflector, ReflectorOptions},
 };
 use kontiki_controllers::load_balancer::{
-    Node, Observed, Outcome, PORT_IN_USE, Planner, PoolConfigMap, Service, Shard, Vip,
+    Node, Observed, Outcome, Planner, PoolConfigMap, Service, Shard, Vip,
 };
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
@@ -136,7 +136,7 @@ async fn apply(
     if patch_status(context, service, outcome.status(Timestamp::now())).await?
         && let Some(warning) = outcome.warning()
     {
-        warn(recorder, service, PORT_IN_USE, warning);
+        warn(recorder, service, outcome.warning_reason(), warning);
     }
     Ok(())
 }
