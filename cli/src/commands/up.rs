@@ -118,6 +118,10 @@ pub struct Arguments {
         env = "KONTIKI_RESET_CONNECTIONS"
     )]
     reset_connections: Option<bool>,
+    /// Give LoadBalancer Services floating addresses on the nodes' network, within
+    /// 10.89.0.201-10.89.0.254, instead of addresses on the host's loopback
+    #[arg(long, value_name = "RANGE", env = "KONTIKI_LOAD_BALANCER_POOL")]
+    load_balancer_pool: Option<kontiki_controllers::load_balancer::pool::Pool>,
     /// Host port of the API server [default: 6443, or a free one with --simulate-nodes]
     #[arg(long, env = "KONTIKI_PORT")]
     port: Option<u16>,
@@ -271,6 +275,7 @@ fn build_request(arguments: &Arguments, file: Option<&KindCluster>) -> Request {
         failover_after: arguments.failover_after.map(|delay| delay.to_string()),
         disable_failure_detection: arguments.disable_failure_detection,
         reset_connections: arguments.reset_connections,
+        load_balancer_pool: arguments.load_balancer_pool.clone(),
         ..file
     }
 }

@@ -209,7 +209,9 @@ pub fn start(
             let watch_services = services::watch_services(
                 &paths,
                 client,
-                LoadBalancerRange { api_port: spec.port },
+                spec.load_balancer_pool
+                    .is_empty()
+                    .then_some(LoadBalancerRange { api_port: spec.port }),
                 &public,
                 ports_sender,
                 stop.clone(),

@@ -83,6 +83,7 @@ impl KindCluster {
             failover_after: None,
             disable_failure_detection: None,
             reset_connections: None,
+            load_balancer_pool: None,
             port: self.port,
             runtime: None,
             ip_family: self.ip_family,

@@ -16,6 +16,7 @@ use std::{
 };
 
 use anyhow::{Result, bail};
+use kontiki_routes::pool::Pool;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -298,6 +299,9 @@ pub struct ClusterSpec {
     /// The agents' `--reset-connections`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reset_connections: Option<bool>,
+    /// The servers' `--load-balancer-pool`. If it is empty, the supervisor assigns addresses.
+    #[serde(default, skip_serializing_if = "Pool::is_empty")]
+    pub load_balancer_pool: Pool,
     /// Port of the host that is forwarded to a ready API server.
     pub port: u16,
     /// The host address of the API, and besides 127.0.0.1 of the ingress and the Services. It
@@ -371,6 +375,7 @@ impl ClusterSpec {
             failover_after: None,
             disable_failure_detection: None,
             reset_connections: None,
+            load_balancer_pool: Pool::default(),
             port,
             listen: None,
             loopback: None,
@@ -475,6 +480,16 @@ impl ClusterSpec {
                 errors.push("--max-agents: the nodes of this cluster are fixed".to_owned());
             }
         }
+        if !self.load_balancer_pool.is_empty() && self.bootstrap_mode != BootstrapMode::Join {
+            errors.push("--load-balancer-pool: a cluster from a snapshot cannot have one".into());
+        }
+        let ranges = self.load_balancer_pool.ranges();
+        if !ranges.iter().flat_map(|range| range.addresses()).all(is_spare_address) {
+            errors.push(format!(
+                "--load-balancer-pool {}: must lie within 10.89.0.201-10.89.0.254",
+                self.load_balancer_pool
+            ));
+        }
         if self.port == 0 {
             errors.push("--port 0: must be 1 to 65535".to_owned());
         }
@@ -486,6 +501,13 @@ impl ClusterSpec {
     pub fn context(&self) -> String {
         format!("kontiki-{}", self.name)
     }
+}
+
+/// Whether an address is on the nodes' network, and no node can have it.
+fn is_spare_address(address: IpAddr) -> bool {
+    let IpAddr::V4(address) = address else { return false };
+    let [prefix @ .., host] = address.octets();
+    prefix == LINK_PREFIX && (101 + AGENTS_MAX..=254).contains(&host)
 }
 
 #[cfg(test)]

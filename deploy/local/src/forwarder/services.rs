@@ -222,11 +222,11 @@ pub(crate) fn transport(paths: &Paths, servers: Vec<String>) -> Result<Arc<Https
         .context("create an API client")
 }
 
-/// Watches the Services until `cancel`.
+/// Watches the Services until `cancel`. There is no `range` if the servers assign addresses.
 pub async fn watch_services(
     paths: &Paths,
     client: Client,
-    range: LoadBalancerRange,
+    range: Option<LoadBalancerRange>,
     public: &[IpAddr],
     ports_sender: watch::Sender<ForwardedPorts>,
     cancel: CancellationToken,
@@ -255,7 +255,7 @@ pub async fn watch_services(
             std::mem::replace(published, current) != *published || is_first
         });
         is_first = false;
-        for (key, address) in range.plan(&services) {
+        for (key, address) in range.map(|range| range.plan(&services)).unwrap_or_default() {
             if let Err(error) = publish(&client, &key, address).await {
                 tracing::warn!(%key, %error, "cannot update the LoadBalancer address of a Service");
                 is_reconciled = false;
@@ -287,7 +287,7 @@ async fn publish(client: &Client, key: &ObjectKey, address: Option<Ipv4Addr>) ->
 fn forwarded_ports(
     services: &[(ObjectKey, Arc<Service>)],
     owners: &PortOwners,
-    range: LoadBalancerRange,
+    range: Option<LoadBalancerRange>,
 ) -> ForwardedPorts {
     let mut ports = ForwardedPorts::default();
     for (key, service) in services {
@@ -300,7 +300,8 @@ fn forwarded_ports(
                 address: SocketAddr::from((address, port)),
                 node_port,
             };
-            ports.ports.extend(range.assigned_addresses(service).map(on_address));
+            let addresses = range.iter().flat_map(|range| range.assigned_addresses(service));
+            ports.ports.extend(addresses.map(on_address));
             if service.spec.is_round_robin() {
                 ports.round_robin.insert(node_port);
             }
@@ -320,7 +321,7 @@ mod tests {
         forwarded_ports(
             &[(ObjectKey::new("default", "web"), Arc::new(service))],
             &owners,
-            LoadBalancerRange { api_port: 6443 },
+            Some(LoadBalancerRange { api_port: 6443 }),
         )
     }
 

@@ -47,6 +47,9 @@ pub fn provision(
         // The nodes share a bridge, so a tunnel would only add overhead.
         membership["pod-network"] = "direct".into();
     }
+    if !spec.load_balancer_pool.is_empty() {
+        membership["load-balancer-pool"] = spec.load_balancer_pool.to_string().into();
+    }
     let server = json!({
         "data-dir": paths.node(&node.name),
         "store-dir": paths.store(&node.name),
@@ -54,8 +57,8 @@ pub fn provision(
         "tls-san": settings::extra_sans(spec).join(","),
         // The agent is a separate process, so that faults can target the server or the agent alone.
         "disable-agent": true,
-        // The supervisor gives LoadBalancer Services addresses on the host.
-        "disable-load-balancer": true,
+        // Without a pool, the supervisor gives LoadBalancer Services addresses on the host.
+        "disable-load-balancer": spec.load_balancer_pool.is_empty(),
         // Disable automatic backups: they outlive `kontiki down`, and a disposable cluster should
         // not leave files that the user did not request.
         "backup-interval": "off",

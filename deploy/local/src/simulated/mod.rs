@@ -33,6 +33,7 @@ pub(crate) fn check(spec: &ClusterSpec) -> Result<()> {
         ("--ip-family", spec.ip_family != IpFamily::Ipv4),
         ("--max-agents", spec.max_agents.is_some()),
         ("--enable-process-runtime", spec.process_runtime == Some(true)),
+        ("--load-balancer-pool", !spec.load_balancer_pool.is_empty()),
         ("--reset-connections", spec.reset_connections == Some(true)),
         ("--failover-after", spec.failover_after.as_ref().is_some_and(|delay| delay != "never")),
     ];

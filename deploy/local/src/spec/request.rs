@@ -6,6 +6,8 @@ use std::{
     net::IpAddr,
 };
 
+use kontiki_routes::pool::Pool;
+
 use super::{API_PORT, ClusterSpec, IpFamily, NodeExtras, Role, Runtime, Settings};
 
 /// The values that were given by flags or a configuration file.
@@ -44,6 +46,8 @@ pub struct Request {
     pub disable_failure_detection: Option<bool>,
     /// Defaults to true in a new cluster.
     pub reset_connections: Option<bool>,
+    /// Defaults to none in a new cluster.
+    pub load_balancer_pool: Option<Pool>,
     /// Per-node settings, by node name.
     pub extras: Option<BTreeMap<String, NodeExtras>>,
     /// Cluster-wide settings.
@@ -86,6 +90,7 @@ impl Request {
                 .disable_failure_detection
                 .or(base.disable_failure_detection),
             reset_connections: self.reset_connections.or(base.reset_connections),
+            load_balancer_pool: self.load_balancer_pool.unwrap_or(base.load_balancer_pool),
             listen: self.listen.or(base.listen),
             settings,
             extras,
@@ -137,7 +142,7 @@ impl ClusterSpec {
         differences
     }
 
-    fn immutable_values(&self) -> [(&'static str, String); 11] {
+    fn immutable_values(&self) -> [(&'static str, String); 12] {
         let Settings {
             pod_cidr,
             pod_cidr_v6,
@@ -156,6 +161,7 @@ impl ClusterSpec {
                 "--ip-family",
                 if self.ip_family == IpFamily::Dual { "dual" } else { "ipv4" }.to_owned(),
             ),
+            ("--load-balancer-pool", self.load_balancer_pool.to_string()),
             ("podSubnet", self.ip_family.join_cidrs(pod_cidr, pod_cidr_v6)),
             ("serviceSubnet", self.ip_family.join_cidrs(service_cidr, service_cidr_v6)),
             ("disableDefaultCNI", self.settings.disable_default_cni.to_string()),

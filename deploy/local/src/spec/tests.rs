@@ -27,6 +27,21 @@ fn ipv4_and_ipv6_link_addresses_share_the_host_part() {
 }
 
 #[test]
+fn load_balancer_pool_must_be_on_the_link_and_free_of_nodes() {
+    for (pool, is_valid) in [
+        ("10.89.0.201-10.89.0.254", true),
+        ("none", true),
+        ("10.89.0.200-10.89.0.210", false),
+        ("10.89.0.240/28", false),
+        ("192.0.2.201", false),
+        ("fd00::/64", false),
+    ] {
+        let spec = ClusterSpec { load_balancer_pool: pool.parse().unwrap(), ..spec(3, 2) };
+        assert_eq!(spec.validate().is_ok(), is_valid, "{pool}");
+    }
+}
+
+#[test]
 fn initial_cluster_names_every_server() {
     assert_eq!(
         spec(2, 1).initial_cluster(),
