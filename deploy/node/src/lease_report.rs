@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
-use kontiki_api::{object::text, resources::LEASES};
+use jiff::Timestamp;
+use kontiki_api::{object::Metadata, resources::LEASES};
 use kontiki_client::{Client, Error};
 use kontiki_host::lasting_failures::{self, Failure, Scope};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::sleep_with_jitter;
@@ -17,26 +19,54 @@ const ANNOTATION: &str = "kontiki.io/failures";
 /// A write can conflict with one renewal of the Lease. The interval leaves time for the next.
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// The failures of the Lease's current holder. Those of an earlier term are ignored, because a new
-/// holder writes nothing while it has none.
-#[must_use]
-pub fn failures(lease: &Value) -> Vec<Failure> {
-    let annotation = lease["metadata"]["annotations"][ANNOTATION].as_str().unwrap_or_default();
-    let mut report: Value = serde_json::from_str(annotation).unwrap_or_default();
-    if !report.is_object() || report["acquireTime"] != lease["spec"]["acquireTime"] {
-        return Vec::new();
+/// The fields of a component's Lease that show its holder and that holder's failures.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Lease {
+    metadata: Metadata,
+    pub spec: LeaseSpec,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct LeaseSpec {
+    /// Empty once the Lease is released.
+    pub holder_identity: String,
+    pub lease_duration_seconds: u64,
+    pub acquire_time: Option<Timestamp>,
+    pub renew_time: Option<Timestamp>,
+}
+
+/// The value of the annotation.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Report {
+    /// Identifies the holder's term.
+    acquire_time: Option<Timestamp>,
+    failures: Vec<Failure>,
+}
+
+impl Lease {
+    /// The failures of the current holder. Those of an earlier term are ignored, because a new
+    /// holder writes nothing while it has none.
+    #[must_use]
+    pub fn failures(&self) -> Vec<Failure> {
+        let annotation = self.metadata.annotations.get(ANNOTATION);
+        let report = annotation.and_then(|text| serde_json::from_str::<Report>(text).ok());
+        let current = report.filter(|report| report.acquire_time == self.spec.acquire_time);
+        current.map(|report| report.failures).unwrap_or_default()
     }
-    serde_json::from_value(report["failures"].take()).unwrap_or_default()
 }
 
 /// The Lease with `current` as its failures, unless it has them or another process holds it.
-fn annotate(mut lease: Value, identity: &str, current: &[Failure]) -> Option<Value> {
-    if text(&lease, "/spec/holderIdentity") != identity || failures(&lease) == current {
+fn annotate(mut object: Value, identity: &str, current: &[Failure]) -> Option<Value> {
+    let lease = Lease::deserialize(&object).ok()?;
+    if lease.spec.holder_identity != identity || lease.failures() == current {
         return None;
     }
-    let report = json!({ "acquireTime": lease["spec"]["acquireTime"], "failures": current });
-    lease["metadata"]["annotations"][ANNOTATION] = report.to_string().into();
-    Some(lease)
+    let report = Report { acquire_time: lease.spec.acquire_time, failures: current.to_vec() };
+    object["metadata"]["annotations"][ANNOTATION] = json!(report).to_string().into();
+    Some(object)
 }
 
 /// Keeps the annotation up to date whenever `identity` holds the Lease. Never returns, and sends no
@@ -67,14 +97,16 @@ mod tests {
 
     #[test]
     fn failures_are_written_by_the_holder_and_end_with_its_term() {
-        let lease = json!({"metadata": {}, "spec": {"holderIdentity": "a", "acquireTime": "1"}});
+        let failures = |lease: &Value| Lease::deserialize(lease).unwrap().failures();
+        let spec = json!({"holderIdentity": "a", "acquireTime": "2026-01-01T00:00:00.000000Z"});
+        let lease = json!({"metadata": {}, "spec": spec});
         let current = [Failure { action: "work".to_owned(), ..Failure::default() }];
         assert_eq!(annotate(lease.clone(), "a", &[]), None);
         assert_eq!(annotate(lease.clone(), "b", &current), None);
         let mut lease = annotate(lease, "a", &current).unwrap();
         assert_eq!(failures(&lease), current);
         assert_eq!(failures(&annotate(lease.clone(), "a", &[]).unwrap()), []);
-        lease["spec"]["acquireTime"] = "2".into();
+        lease["spec"]["acquireTime"] = "2026-01-01T00:00:09.000000Z".into();
         assert_eq!(failures(&lease), []);
     }
 }

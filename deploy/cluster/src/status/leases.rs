@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use anyhow::Result;
 use jiff::Timestamp;
-use kontiki_api::{object::text, resources::LEASES};
+use kontiki_api::resources::LEASES;
 use kontiki_client::Client;
 use kontiki_host::lasting_failures::Failure;
-use kontiki_node::lease_report::{self, CONTROLLERS_LEASE, NAMESPACE, SCHEDULER_LEASE};
-use serde_json::Value;
+use kontiki_node::lease_report::{CONTROLLERS_LEASE, Lease, NAMESPACE, SCHEDULER_LEASE};
 use tokio::time::Instant;
 
 use super::observe::{REQUEST_TIMEOUT, with_timeout};
@@ -61,33 +60,30 @@ pub enum Leadership {
     NeverStarted,
 }
 
-fn duration(lease: &Value) -> Duration {
-    let seconds = lease["spec"]["leaseDurationSeconds"].as_u64().unwrap_or_default();
+fn duration(lease: &Lease) -> Duration {
+    let seconds = lease.spec.lease_duration_seconds;
     Duration::from_secs(seconds.clamp(DURATION_MIN_SECONDS, DURATION_MAX_SECONDS))
 }
 
 /// Whether `current` shows a live holder. A renewal since `first` shows it whatever the holder's
 /// clock; a recent time only saves the wait for one.
-fn is_held(first: &Value, current: &Value, now: Timestamp) -> bool {
-    let renewed = text(current, "/spec/renewTime");
-    let is_recent = renewed
-        .parse::<Timestamp>()
-        .is_ok_and(|time| now.duration_since(time).unsigned_abs() <= duration(current));
-    !text(current, "/spec/holderIdentity").is_empty()
-        && (is_recent || renewed != text(first, "/spec/renewTime"))
+fn is_held(first: &Lease, current: &Lease, now: Timestamp) -> bool {
+    let renewed = current.spec.renew_time;
+    let is_recent =
+        renewed.is_some_and(|time| now.duration_since(time).unsigned_abs() <= duration(current));
+    !current.spec.holder_identity.is_empty() && (is_recent || renewed != first.spec.renew_time)
 }
 
-fn holder(lease: &Value) -> String {
-    let identity = text(lease, "/spec/holderIdentity");
+fn holder(lease: &Lease) -> String {
+    let identity = lease.spec.holder_identity.as_str();
     identity.rsplit_once('_').map_or(identity, |(host, _)| host).to_owned()
 }
 
-/// Returns null if the Lease does not exist.
-async fn read(client: &Client, component: Component) -> Result<Value> {
+async fn read(client: &Client, component: Component) -> Result<Option<Lease>> {
     with_timeout(REQUEST_TIMEOUT, async {
         match client.get(LEASES, NAMESPACE, component.lease()).await {
-            Err(error) if error.is_not_found() => Ok(Value::Null),
-            lease => Ok(lease?),
+            Err(error) if error.is_not_found() => Ok(None),
+            lease => Ok(Some(lease?)),
         }
     })
     .await
@@ -100,24 +96,25 @@ pub async fn observe(
     component: Component,
     is_needed: bool,
 ) -> Result<Option<Leadership>> {
-    let first = read(client, component).await?;
-    if first.is_null() && !is_needed {
+    let mut current = read(client, component).await?;
+    if current.is_none() && !is_needed {
         return Ok(None);
     }
+    let first = current.clone().unwrap_or_default();
     let deadline = Instant::now() + duration(&first) + TAKEOVER_TIMEOUT;
-    let mut current = first.clone();
-    while !is_held(&first, &current, Timestamp::now()) {
-        if Instant::now() > deadline {
-            return Ok(Some(match current {
-                Value::Null => Leadership::NeverStarted,
-                lease => Leadership::Expired { holder: holder(&lease) },
-            }));
+    let leadership = loop {
+        match current {
+            Some(lease) if is_held(&first, &lease, Timestamp::now()) => {
+                break Leadership::Active { holder: holder(&lease), failures: lease.failures() };
+            }
+            _ if Instant::now() <= deadline => {}
+            Some(lease) => break Leadership::Expired { holder: holder(&lease) },
+            None => break Leadership::NeverStarted,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         current = read(client, component).await?;
-    }
-    let failures = lease_report::failures(&current);
-    Ok(Some(Leadership::Active { holder: holder(&current), failures }))
+    };
+    Ok(Some(leadership))
 }
 
 #[cfg(test)]
@@ -130,9 +127,8 @@ mod tests {
     fn lease_is_held_if_it_is_recent_or_renewed_whatever_the_clocks() {
         let at = |second: i64| Timestamp::from_second(1_800_000_000 + second).unwrap();
         let lease = |holder: &str, second: i64| {
-            json!({
-                "spec": {"holderIdentity": holder, "renewTime": at(second)},
-            })
+            let spec = json!({"holderIdentity": holder, "renewTime": at(second)});
+            serde_json::from_value::<Lease>(json!({"spec": spec})).unwrap()
         };
         for (first, current, expected) in [
             (lease("a", -3), lease("a", -3), true),
@@ -140,10 +136,10 @@ mod tests {
             (lease("a", 9000), lease("a", 9000), false),
             (lease("a", -9000), lease("a", -8999), true),
             (lease("a", -9), lease("", 0), false),
-            (Value::Null, lease("a", -9000), true),
-            (Value::Null, Value::Null, false),
+            (Lease::default(), lease("a", -9000), true),
+            (Lease::default(), Lease::default(), false),
         ] {
-            assert_eq!(is_held(&first, &current, at(0)), expected, "{first} {current}");
+            assert_eq!(is_held(&first, &current, at(0)), expected, "{first:?} {current:?}");
         }
     }
 }

@@ -3,11 +3,14 @@
 use anyhow::Result;
 use jiff::Timestamp;
 use kontiki_api::{
-    object::text,
+    object::Metadata,
     resources::{EVENTS, ResourceKey, SERVICES},
 };
 use kontiki_client::{Client, ListParams};
-use serde_json::Value;
+use serde::{
+    Deserialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 /// A LoadBalancer Service of the default class that has no address.
 pub struct PendingService {
@@ -18,7 +21,77 @@ pub struct PendingService {
     pub warning: Option<String>,
 }
 
-async fn list(client: &Client, resource: ResourceKey, selector: &str) -> Result<Vec<Value>> {
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Service {
+    metadata: Metadata,
+    spec: ServiceSpec,
+    status: ServiceStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServiceSpec {
+    load_balancer_class: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServiceStatus {
+    load_balancer: LoadBalancerStatus,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LoadBalancerStatus {
+    ingress: Vec<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    status: String,
+    message: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Event {
+    metadata: Metadata,
+    involved_object: InvolvedObject,
+    message: String,
+    last_timestamp: Option<Timestamp>,
+    event_time: Option<Timestamp>,
+    series: Option<EventSeries>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct InvolvedObject {
+    uid: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct EventSeries {
+    last_observed_time: Option<Timestamp>,
+}
+
+impl Event {
+    /// Times have whole seconds, so the resource version orders the Events of one second.
+    fn recency(&self) -> (Option<Timestamp>, Option<u64>) {
+        let observed = self.series.as_ref().and_then(|series| series.last_observed_time);
+        let time = self.last_timestamp.max(self.event_time).max(observed);
+        (time, self.metadata.resource_version.parse().ok())
+    }
+}
+
+async fn list<T: DeserializeOwned>(
+    client: &Client,
+    resource: ResourceKey,
+    selector: &str,
+) -> Result<Vec<T>> {
     let params = ListParams { field_selector: selector.to_owned(), ..ListParams::default() };
     Ok(client.list(resource, "", &params).await?.items)
 }
@@ -33,55 +106,57 @@ pub async fn observe(client: &Client) -> Result<Vec<PendingService>> {
     Ok(services.iter().map(|service| describe(service, &events)).collect())
 }
 
-fn is_pending(service: &Value) -> bool {
-    service["spec"]["loadBalancerClass"].is_null()
-        && service["metadata"]["deletionTimestamp"].is_null()
-        && service["status"]["loadBalancer"]["ingress"][0].is_null()
+fn is_pending(service: &Service) -> bool {
+    service.spec.load_balancer_class.is_none()
+        && service.metadata.deletion_timestamp.is_none()
+        && service.status.load_balancer.ingress.is_empty()
 }
 
-fn describe(service: &Value, events: &[Value]) -> PendingService {
-    let time = |object: &Value, pointer: &str| text(object, pointer).parse::<Timestamp>().ok();
-    // Times have whole seconds, so the resource version orders the Events of one second.
-    let recency = |event: &&Value| {
-        let times = ["/lastTimestamp", "/series/lastObservedTime", "/eventTime"];
-        let revision = text(event, "/metadata/resourceVersion").parse::<u64>().ok();
-        (times.into_iter().filter_map(|pointer| time(event, pointer)).max(), revision)
-    };
+fn describe(service: &Service, events: &[Event]) -> PendingService {
     let event = events
         .iter()
-        .filter(|event| event["involvedObject"]["uid"] == service["metadata"]["uid"])
-        .max_by_key(recency);
-    let mut conditions = service["status"]["conditions"].as_array().into_iter().flatten();
-    let cause = event.or_else(|| conditions.find(|condition| condition["status"] == "False"));
+        .filter(|event| event.involved_object.uid == service.metadata.uid)
+        .max_by_key(|event| event.recency());
+    let condition = service.status.conditions.iter().find(|condition| condition.status == "False");
+    let warning =
+        event.map(|event| &event.message).or(condition.map(|condition| &condition.message));
     PendingService {
-        namespace: text(service, "/metadata/namespace").to_owned(),
-        name: text(service, "/metadata/name").to_owned(),
-        created: time(service, "/metadata/creationTimestamp"),
-        warning: cause.map(|cause| text(cause, "/message").to_owned()),
+        namespace: service.metadata.namespace.clone(),
+        name: service.metadata.name.clone(),
+        created: service.metadata.creation_timestamp,
+        warning: warning.cloned(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
+    fn decode<T: DeserializeOwned>(object: Value) -> T {
+        serde_json::from_value(object).unwrap()
+    }
+
     #[test]
     fn service_with_an_address_or_of_another_class_is_not_pending() {
-        assert!(is_pending(&json!({"status": {"loadBalancer": {"ingress": []}}})));
-        assert!(!is_pending(&json!({"status": {"loadBalancer": {"ingress": [{"ip": "::1"}]}}})));
-        assert!(!is_pending(&json!({"spec": {"loadBalancerClass": "example.com/other"}})));
+        assert!(is_pending(&decode(json!({"status": {"loadBalancer": {"ingress": []}}}))));
+        assert!(!is_pending(&decode(
+            json!({"status": {"loadBalancer": {"ingress": [{"ip": "::1"}]}}})
+        )));
+        assert!(!is_pending(&decode(json!({"spec": {"loadBalancerClass": "example.com/other"}}))));
     }
 
     #[test]
     fn warning_is_the_services_latest_event_or_else_its_condition() {
         let conditions = json!([{"status": "False", "message": "condition"}]);
-        let service = json!({"metadata": {"uid": "a"}, "status": {"conditions": conditions}});
+        let service =
+            decode(json!({"metadata": {"uid": "a"}, "status": {"conditions": conditions}}));
         let events = [("a", 2, "latest"), ("a", 1, "old"), ("b", 3, "foreign")].map(
             |(uid, second, message)| {
                 let time = Timestamp::from_second(second).unwrap();
-                json!({"involvedObject": {"uid": uid}, "lastTimestamp": time, "message": message})
+                let object = json!({"uid": uid});
+                decode(json!({"involvedObject": object, "lastTimestamp": time, "message": message}))
             },
         );
         assert_eq!(describe(&service, &events).warning.unwrap(), "latest");
