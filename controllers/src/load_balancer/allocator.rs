@@ -140,6 +140,9 @@ struct Allocator<'a> {
     /// The pool's addresses that a Service's status lists, which may be another implementation's.
     listed: BTreeMap<IpAddr, Owner>,
     held: BTreeSet<IpAddr>,
+    /// Like `held`, but with the nodes that have lost their agent or the servers. Those still serve
+    /// an address for its former owner, so it is not free.
+    maybe_held: BTreeSet<IpAddr>,
     /// The MAC addresses of other machines that answer on an address.
     answered: BTreeMap<IpAddr, &'a str>,
 }
@@ -153,6 +156,7 @@ impl<'a> Allocator<'a> {
             pool.ranges().iter().filter_map(move |range| range.intersection(**subnet))
         });
         let reports = || nodes.iter().filter(|node| node.is_ready).map(|node| &node.report);
+        let running = nodes.iter().filter(|node| !node.is_unreachable);
         let listed = observed.services.iter().flat_map(|service| {
             let addresses = service.status_addresses().filter(|address| pool.contains(*address));
             addresses.map(move |address| (address, owner(service)))
@@ -170,6 +174,7 @@ impl<'a> Allocator<'a> {
             machines: node_addresses.chain(observed.servers).copied().collect(),
             listed: listed.collect(),
             held: reports().flat_map(|report| &report.held).copied().collect(),
+            maybe_held: running.flat_map(|node| &node.report.held).copied().collect(),
             answered: reports()
                 .flat_map(|report| &report.in_use)
                 .map(|(address, mac)| (*address, mac.as_str()))
@@ -309,6 +314,9 @@ impl<'a> Allocator<'a> {
             None if self.machines.contains(&address) => {
                 Err(refuse("belongs to a machine of the cluster"))
             }
+            None if self.maybe_held.contains(&address) => {
+                Err(refuse("is still held by a node for its former owner"))
+            }
             None => Ok(address),
         }
     }
@@ -324,6 +332,7 @@ impl<'a> Allocator<'a> {
                 !self.record.addresses.contains_key(address)
                     && !self.machines.contains(address)
                     && !self.listed.contains_key(address)
+                    && !self.maybe_held.contains(address)
             })
         };
         // The nodes keep probing an offered address that is in use, and take it once it is free.

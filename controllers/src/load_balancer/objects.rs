@@ -206,6 +206,7 @@ impl Service {
 pub struct Node {
     pub(super) name: String,
     pub(super) is_ready: bool,
+    pub(super) is_unreachable: bool,
     pub(super) is_excluded: bool,
     /// At most one address per IP family, because a node can report any number. An `ExternalIP`
     /// precedes an `InternalIP`.
@@ -252,6 +253,7 @@ impl From<NodeFields> for Node {
             is_ready: is_true(condition_type::READY)
                 && !is_true(failover::UNREACHABLE_CONDITION)
                 && !metadata.is_terminating(),
+            is_unreachable: is_true(failover::UNREACHABLE_CONDITION),
             is_excluded: metadata.labels.contains_key(EXCLUDE_LABEL),
             addresses: candidates()
                 .find(IpAddr::is_ipv4)

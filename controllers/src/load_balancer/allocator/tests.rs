@@ -16,6 +16,8 @@ struct Cluster {
     /// By `NAMESPACE/NAME`.
     services: BTreeMap<&'static str, Value>,
     other_machines: Vec<&'static str>,
+    /// An address that the node reports whatever the record says, as without its agent.
+    stale_address: Option<IpAddr>,
     has_ingress: bool,
     now: i64,
 }
@@ -40,6 +42,7 @@ impl Cluster {
 
     fn node(&self) -> Arc<Node> {
         let mut report = Report::default();
+        report.held.extend(self.stale_address);
         for address in self.record.addresses.keys() {
             if self.other_machines.contains(&address.to_string().as_str()) {
                 report.in_use.insert(*address, "02:00:00:00:00:99".to_owned());
@@ -204,6 +207,24 @@ fn released_address_stays_with_its_namespace_for_the_release_delay() {
     assert!(cluster.settle()[0].ends_with("belongs to another Service"));
     cluster.now += 4;
     assert_eq!(cluster.settle(), ["b/waiting 192.0.2.10"]);
+}
+
+#[test]
+fn address_is_not_reassigned_while_a_node_holds_it_for_its_former_owner() {
+    let mut cluster = Cluster::new("192.0.2.10-192.0.2.19");
+    cluster.add("a/former");
+    assert_eq!(cluster.settle(), ["a/former 192.0.2.10"]);
+    cluster.stale_address = "192.0.2.10".parse().ok();
+    cluster.services.remove("a/former");
+    cluster.settle();
+    cluster.now += 4;
+    cluster.add("b/any");
+    cluster.request("b/requested", "192.0.2.10");
+    let refused =
+        "b/requested loadBalancerIP 192.0.2.10 is still held by a node for its former owner";
+    assert_eq!(cluster.settle(), ["b/any 192.0.2.11", refused]);
+    cluster.stale_address = None;
+    assert_eq!(cluster.settle(), ["b/any 192.0.2.11", "b/requested 192.0.2.10"]);
 }
 
 #[test]
