@@ -140,10 +140,18 @@ fn pool(host: &Host) -> Result<()> {
     apply(host, &[load_balancer("web", web)])?;
     wait_for_addresses(host, "service/web", &format!("{WEB} {WEB_V6}"))?;
     ensure!(holders(&fleet, &other.address).is_empty(), "another machine's address was taken");
+    // Another tenant's claim on a held address must not take port 80 from the holder's ingress.
+    let spec = json!({ "externalIPs": [WEB], "ports": [{ "port": 80 }] });
+    let mut claimant = object("v1", "Service", "claimant", json!({ "spec": spec }));
+    claimant["metadata"]["namespace"] = "kube-public".into();
+    apply(host, &[claimant])?;
+    run(host, "wait --for=condition=Ready pods --all --timeout=2m")?;
     apply(host, &[ingress()])?;
     wait_for_addresses(host, "ingress/web", &format!("{INGRESS} 2001:db8::201"))?;
-    run(host, "wait --for=condition=Ready pods --all --timeout=2m")?;
     wait_for_all_addresses()?;
+    for machine in &fleet.machines {
+        wait_for_response(&format!("{}:80", machine.address), "m")?;
+    }
 
     local_policy_follows_the_endpoint(&fleet)?;
     only_a_node_on_the_subnet_holds(&fleet)?;

@@ -138,11 +138,16 @@ impl Arbiter<'_> {
     ) -> BTreeSet<IpAddr> {
         let node_addresses = self.node_addresses();
         let nodes = self.options.all_node_addresses.borrow().clone();
+        let pool = Arc::clone(&self.sources.proxier.pool_guard().desired.borrow());
         let mut remote = BTreeSet::new();
         claims.retain(|claim| {
             let (ClaimKind::ExternalIp, Scope::Address(address)) = (claim.kind, claim.scope) else {
                 return true;
             };
+            // An address of the pool is on its holder's interface, but serves only its owner.
+            if pool.addresses.contains(&address) {
+                return false;
+            }
             // The servers' VIP can move here at any time.
             let is_vip =
                 self.options.reserved.servers.contains(&address) && !nodes.contains(&address);
