@@ -51,7 +51,9 @@ pub async fn apply_flag(context: &ServerContext) -> Result<()> {
             }
             stored => stored?,
         };
-        let conflict = (stored.pool().parse().as_ref() != Ok(pool)).then(|| {
+        // The leader reports a setting that is invalid.
+        let differs = stored.pool().parse::<Pool>().is_ok_and(|stored| stored != *pool);
+        let conflict = differs.then(|| {
             format!(
                 "its --load-balancer-pool is {pool}, but the cluster's is {}; restart it without \
                  the flag",
