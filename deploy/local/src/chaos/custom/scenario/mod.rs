@@ -107,6 +107,10 @@ impl Scenario {
     pub(super) fn parse(text: &[u8]) -> Result<Self> {
         let mut scenario: Self = kontiki_yaml::from_slice_strict(text)?;
         ensure!(
+            !has_second_document(text)?,
+            "the file has several YAML documents; remove the `---` between them"
+        );
+        ensure!(
             names::dns_label(&scenario.namespace).is_empty(),
             "namespace: {:?} is not a valid name",
             scenario.namespace
@@ -127,6 +131,13 @@ impl Scenario {
                 limits.lost_writes.is_none() || scenario.probes.iter().any(Probe::writes),
                 "probes: faults[{index}] needs one with write for its limit lostWrites"
             );
+            ensure!(
+                !fault.until_recovered
+                    || limits.pods_ready.is_some()
+                    || !matches!(fault.mechanism()?, Mechanism::Disk(_)),
+                "faults[{index}]: untilRecovered needs the limit podsReady, because probes can \
+                 stay steady until a disk fault has an effect"
+            );
             let needs_probe = limits.longest_outage.is_some()
                 || limits.failed_share.is_some()
                 || (fault.until_recovered && limits.pods_ready.is_none());
@@ -137,6 +148,13 @@ impl Scenario {
         }
         Ok(scenario)
     }
+}
+
+/// Whether anything but empty documents follows the first, which is the only one that is decoded.
+fn has_second_document(text: &[u8]) -> Result<bool> {
+    let text = kontiki_yaml::prepare(&kontiki_yaml::to_utf8(text)?)?;
+    let mut rest = serde_norway::Deserializer::from_slice(&text).skip(1);
+    Ok(rest.any(|document| !matches!(Option::<de::IgnoredAny>::deserialize(document), Ok(None))))
 }
 
 /// How a fault is injected and undone.
@@ -273,6 +291,11 @@ mod tests {
     }
 
     #[test]
+    fn markers_around_the_only_document_are_accepted() {
+        Scenario::parse(format!("# Title\n---\n{EXAMPLE}---\n# End\n").as_bytes()).unwrap();
+    }
+
+    #[test]
     fn database_example_parses() {
         let text = include_bytes!("../../../../../../examples/chaos/database-scenario.yaml");
         assert!(Scenario::parse(text).unwrap().probes.iter().any(Probe::writes));
@@ -297,6 +320,12 @@ mod tests {
             ("failedShare: 20%", "lostWrites: 1", "probes: faults[0] needs one with write"),
             ("kind: agent-restart", "kind: disk-full", "faults[2]: duration:"),
             (EXAMPLE, "", "faults:"),
+            ("\nlimits:", "\n---\nlimits:", "the file has several YAML documents"),
+            (
+                "kind: agent-restart",
+                "kind: disk-full\n    duration: 9s\n    untilRecovered: true",
+                "faults[2]: untilRecovered needs",
+            ),
         ] {
             let error = format!(
                 "{:#}",
