@@ -97,7 +97,7 @@ impl Monitor {
 }
 
 /// Keeps `failure` set to the reason for which the disk of `directory` has failed. Never returns.
-pub(crate) async fn run(directory: PathBuf, failure: watch::Sender<Option<String>>) {
+pub async fn run(directory: PathBuf, failure: watch::Sender<Option<String>>) {
     let mut monitor = Monitor::default();
     loop {
         let mut write = std::pin::pin!(write(&directory));

@@ -44,6 +44,10 @@ pub(super) async fn run(
     let mut tasks = JoinSet::new();
     if agent.is_some() {
         tasks.spawn(firewall::run(settings.cluster_cidr));
+    } else {
+        // Otherwise the agent checks the disk.
+        let failure = context.node_health.disk_failure.clone();
+        tasks.spawn(kontiki_node::disk_check::run(context.server.options.directory(), failure));
     }
     tasks.spawn(maintenance::renew_certificates(Arc::clone(&context)));
     tasks.spawn(maintenance::sync_server_list(Arc::clone(&context), agent.clone()));

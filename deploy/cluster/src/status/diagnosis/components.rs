@@ -33,7 +33,10 @@ impl Diagnosis<'_> {
                 &failure.remedy,
             );
         }
-        let Some(objects) = &observed.objects else { return };
+        // No Lease is renewed while the store commits nothing.
+        let Some(objects) = observed.objects.as_ref().filter(|_| !self.cannot_commit) else {
+            return;
+        };
         for (component, leadership) in &objects.components {
             match leadership {
                 Leadership::Active { holder, failures } => {

@@ -38,6 +38,8 @@ struct Diagnosis<'a> {
     down: BTreeSet<&'a str>,
     /// The pairs of servers whose path has been reported, in both orders.
     broken_paths: BTreeSet<(&'a str, &'a str)>,
+    /// Whether failed disks keep a store that has a leader from committing writes.
+    cannot_commit: bool,
 }
 
 pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
@@ -46,6 +48,7 @@ pub fn diagnose(observed: &Observation, now: Timestamp) -> Report {
         problems: Vec::new(),
         down: BTreeSet::new(),
         broken_paths: BTreeSet::new(),
+        cannot_commit: false,
     };
     if let Some(HostStatus { name, .. }) = observed.host.as_ref().filter(|host| host.is_stopped()) {
         diagnosis.add(

@@ -269,12 +269,12 @@ impl<'a> Diagnosis<'a> {
                 } else {
                     "is not Ready"
                 };
-                self.add_machine_down(
-                    "NodeDown",
-                    name,
-                    &format!("node {name} {state}{}", cause.unwrap_or_default()),
-                    remedy,
-                );
+                let mut message = format!("node {name} {state}{}", cause.unwrap_or_default());
+                // An agent cannot start on a failed disk.
+                if let Some(disk) = node.condition(conditions::DATA_DISK_FAILED, "True") {
+                    message += &format!(", and its disk had failed ({})", disk.message);
+                }
+                self.add_machine_down("NodeDown", name, &message, remedy);
             }
         }
         let expected = observed

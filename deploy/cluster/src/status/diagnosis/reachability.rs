@@ -252,7 +252,7 @@ impl<'a> Diagnosis<'a> {
                 format!("{unreachable}, but its Node is still Ready"),
                 "check its power, its routes and its firewall".to_owned(),
             )
-        } else if members::leader(&observed.members).is_some() {
+        } else if members::leader(&observed.members).is_some() && !self.cannot_commit {
             ("ServerDown", unreachable, self.recovery_remedy(name, "member remove"))
         } else {
             // A member cannot be removed without a quorum.

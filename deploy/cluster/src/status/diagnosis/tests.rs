@@ -8,7 +8,11 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     protocol::{Member, ServerStatus},
-    status::{ObservedNode, ProcessState, objects::Objects},
+    status::{
+        ObservedNode, ProcessState,
+        leases::{Component, Leadership},
+        objects::Objects,
+    },
 };
 
 /// Three servers that are also nodes; s1 is the leader.
@@ -98,7 +102,20 @@ fn failed_disk_is_reported_once_and_without_its_symptoms() {
     let turned_off = |_: &mut Observation, objects: &mut Objects| {
         objects.nodes[2] = node("s3", &["Ready", "DataDiskFailed", "Unreachable"]);
     };
-    check(turned_off, &["node s3 is unreachable"]);
+    check(turned_off, &["node s3 is unreachable, and its disk had failed (why)"]);
+}
+
+#[test]
+fn leader_with_a_failed_disk_and_a_dead_server_are_a_lost_quorum() {
+    let mut observed = healthy();
+    observed.members[0].status.as_mut().unwrap().disk_failure = Some("why".to_owned());
+    observed.members[1].status = None;
+    let expired = Leadership::Expired { holder: "s1".to_owned() };
+    observed.objects.as_mut().unwrap().components.push((Component::Scheduler, expired));
+    let problems = diagnose(&observed, Timestamp::UNIX_EPOCH).problems;
+    let kinds: Vec<_> = problems.iter().map(|problem| problem.kind).collect();
+    assert_eq!(kinds, ["NoQuorum", "DataDiskFailed", "ServerDown"]);
+    assert!(!problems[1].remedy.contains("turn the machine off"), "{}", problems[1]);
 }
 
 #[test]
