@@ -224,10 +224,10 @@ fn vip_is_listed_first_unless_its_holder_cannot_serve_the_ports() {
     assert_eq!(
         cluster.sync(),
         [
-            "a/web 192.0.2.200 192.0.2.1 192.0.2.2 80",
-            "a/local 192.0.2.1 192.0.2.2 81",
-            "a/blocked 192.0.2.1 82 (port 82/TCP is used by a program on the node 192.0.2.2)",
-            "a/late 192.0.2.1 192.0.2.2 83",
+            "a/web 192.0.2.200 192.0.2.1 192.0.2.2 80/TCP",
+            "a/local 192.0.2.1 192.0.2.2 81/TCP",
+            "a/blocked 192.0.2.1 82/TCP (port 82/TCP is used by a program on the node 192.0.2.2)",
+            "a/late 192.0.2.1 192.0.2.2 83/TCP",
             "a/api (port 6443/TCP is used by the nodes themselves)",
         ]
     );

@@ -156,7 +156,7 @@ fn cut_power_and_return(silent: &watch::Sender<Arc<SilentNodes>>) {
 
     pod.enter(|| {
         shell(
-            "nft 'table inet off { chain all { type filter hook prerouting priority 0; meta \
+            "nft 'table inet off { chain drop-tcp { type filter hook prerouting priority 0; meta \
              l4proto tcp drop; }; }'",
         );
     });

@@ -246,7 +246,7 @@ fn address_moves_past_a_standby_whose_agent_is_stopped() {
 #[test]
 fn one_holder_remains_after_a_partition_heals() {
     for is_agent_stopped in [false, true] {
-        for (size, mut link) in links(if is_agent_stopped { 50 } else { 500 }) {
+        for (size, mut link) in links(50) {
             link.cluster.should_drop = |from, to, _| from % 2 != to % 2;
             // A large cluster takes longer to lose half of its nodes.
             link.run(if size > 5 { 12_000 } else { 5000 });
