@@ -121,6 +121,7 @@ impl Scenario {
         }
         for (index, fault) in scenario.faults.iter_mut().enumerate() {
             fault.validate().with_context(|| format!("faults[{index}]"))?;
+            let is_disk_fault = matches!(fault.mechanism()?, Mechanism::Disk(_));
             let limits = &mut fault.limits;
             let defaults = scenario.limits.clone();
             limits.longest_outage = limits.longest_outage.or(defaults.longest_outage);
@@ -132,9 +133,7 @@ impl Scenario {
                 "probes: faults[{index}] needs one with write for its limit lostWrites"
             );
             ensure!(
-                !fault.until_recovered
-                    || limits.pods_ready.is_some()
-                    || !matches!(fault.mechanism()?, Mechanism::Disk(_)),
+                !fault.until_recovered || limits.pods_ready.is_some() || !is_disk_fault,
                 "faults[{index}]: untilRecovered needs the limit podsReady, because probes can \
                  stay steady until a disk fault has an effect"
             );
