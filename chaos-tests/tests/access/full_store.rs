@@ -57,7 +57,8 @@ pub fn revoke_access(host: &Host) -> Result<()> {
     };
     contains(&as_node()?, "200")?;
 
-    let blob = format!("--from-file={}", host.write("blob", "x".repeat(500_000))?.display());
+    // Less than a tenth of the quota, or the store would clear its alarm again.
+    let blob = format!("--from-file={}", host.write("blob", "x".repeat(250_000))?.display());
     let filled = (0..20).try_for_each(|number| {
         carol.run(&["create", "configmap", &format!("large-{number}"), &blob]).map(drop)
     });
