@@ -177,7 +177,9 @@ fn load_balancer_answers_on_every_node(kubectl: &Kubectl) -> Result<()> {
             "{status}"
         );
         Ok(())
-    })
+    })?;
+    // A pending Service would keep `kontiki status` from reporting a healthy cluster.
+    kubectl.run(&["delete", "service", "greedy"]).map(drop)
 }
 
 fn has_the_defaults(kubectl: &Kubectl, server: &Machine<'_>) -> Result<()> {
