@@ -10,8 +10,10 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::{MetricType, TypedMetric};
 
 /// A histogram of durations; clones share it.
+///
+/// The name is part of the public API of `kontiki-store`.
 #[derive(Clone, Debug)]
-pub struct DurationHistogram(Arc<Shared>);
+pub struct Durations(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -26,7 +28,7 @@ fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-impl DurationHistogram {
+impl Durations {
     /// Creates a histogram with `count` exponential buckets, starting at `first_bound` with a
     /// factor of 2.
     #[must_use]
@@ -52,11 +54,11 @@ impl DurationHistogram {
     }
 }
 
-impl TypedMetric for DurationHistogram {
+impl TypedMetric for Durations {
     const TYPE: MetricType = MetricType::Histogram;
 }
 
-impl EncodeMetric for DurationHistogram {
+impl EncodeMetric for Durations {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), Error> {
         let shared = &*self.0;
         let seconds = |nanoseconds: u64| Duration::from_nanos(nanoseconds).as_secs_f64();
@@ -90,7 +92,7 @@ mod tests {
 
     #[test]
     fn encoding_matches_prometheus_client_histogram() {
-        let actual = DurationHistogram::doubling(Duration::from_micros(100), 5);
+        let actual = Durations::doubling(Duration::from_micros(100), 5);
         let reference = doubling_histogram(0.0001, 5);
         for microseconds in [0, 1, 99, 100, 101, 200, 300, 1600, 1601, 5_000_000] {
             let duration = Duration::from_micros(microseconds);

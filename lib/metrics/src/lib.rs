@@ -11,7 +11,7 @@ mod runtime;
 mod text;
 
 pub use bare::BareCounter;
-pub use durations::DurationHistogram;
+pub use durations::Durations;
 pub use histogram::{default_histogram, doubling_histogram, histogram_family};
 pub use runtime::{GO_VERSION, TaskStats, set_task_stats_source};
 pub use text::{MEDIA_TYPE, encode_registry};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
-use kontiki_metrics::{DurationHistogram, default_histogram, histogram_family};
+use kontiki_metrics::{Durations, default_histogram, histogram_family};
 use kontiki_proto::FILE_DESCRIPTOR_SET;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -72,18 +72,18 @@ struct Method {
 
 /// Latency of range requests, excluding the wait for the read index.
 struct RangeLatency {
-    seconds: Family<[(&'static str, &'static str); 1], DurationHistogram>,
-    succeeded: DurationHistogram,
-    failed: DurationHistogram,
+    seconds: Family<[(&'static str, &'static str); 1], Durations>,
+    succeeded: Durations,
+    failed: Durations,
 }
 
 impl RangeLatency {
     fn new() -> Self {
         let seconds = Family::new_with_constructor(
-            (|| DurationHistogram::doubling(Duration::from_micros(100), 20)) as fn() -> _,
+            (|| Durations::doubling(Duration::from_micros(100), 20)) as fn() -> _,
         );
         let histogram_for =
-            |success| DurationHistogram::clone(&seconds.get_or_create(&[("success", success)]));
+            |success| Durations::clone(&seconds.get_or_create(&[("success", success)]));
         let succeeded = histogram_for("true");
         let failed = histogram_for("false");
         Self { seconds, succeeded, failed }

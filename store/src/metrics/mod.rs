@@ -10,7 +10,7 @@ pub mod snapshots;
 
 use std::time::Duration;
 
-use kontiki_metrics::{BareCounter, DurationHistogram, doubling_histogram};
+use kontiki_metrics::{BareCounter, Durations, doubling_histogram};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -47,9 +47,9 @@ pub struct Metrics {
     /// Proposals that failed.
     pub proposals_failed: Counter,
     /// Latency of each fsync of the log.
-    pub wal_fsync: DurationHistogram,
+    pub wal_fsync: Durations,
     /// Latency of each log write, excluding the fsync.
-    pub wal_write: DurationHistogram,
+    pub wal_write: Durations,
     /// Duration of flushing the applied state to disk, after which the log can be purged.
     pub state_flush: Histogram,
     /// Duration of each client-requested defragmentation.
@@ -79,7 +79,7 @@ pub struct Metrics {
     /// Learner promotions attempted while this member was the leader.
     pub promotions: Promotions,
     /// TTLs of granted leases.
-    pub lease_ttl: DurationHistogram,
+    pub lease_ttl: Durations,
     /// Client request metrics.
     pub served: RequestMetrics,
     /// Peer traffic metrics.
@@ -124,8 +124,8 @@ impl Default for Metrics {
             proposals_applied: Gauge::default(),
             proposals_pending: Gauge::default(),
             proposals_failed: Counter::default(),
-            wal_fsync: DurationHistogram::doubling(Duration::from_millis(1), 14),
-            wal_write: DurationHistogram::doubling(Duration::from_millis(1), 14),
+            wal_fsync: Durations::doubling(Duration::from_millis(1), 14),
+            wal_write: Durations::doubling(Duration::from_millis(1), 14),
             state_flush: doubling_histogram(0.001, 14),
             // etcd's buckets: 100 ms to about 7 minutes for defragmentation, 10 ms to about 11
             // minutes for snapshots.
@@ -143,7 +143,7 @@ impl Default for Metrics {
             read_indexes: ReadIndexes::default(),
             promotions: Promotions::default(),
             // Buckets from one second to about three months.
-            lease_ttl: DurationHistogram::doubling(Duration::from_secs(1), 24),
+            lease_ttl: Durations::doubling(Duration::from_secs(1), 24),
             served: RequestMetrics::default(),
             peers: Peers::default(),
             snapshots: Snapshots::default(),
